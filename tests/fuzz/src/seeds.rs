@@ -61,8 +61,31 @@ fn http(seeds: &mut Seeds) {
     }
     seeds.put("socket", "cancel", br#"{"cancel":7}"#);
     seeds.put("socket", "read", br#"{"id":1,"method":"GET","path":"/v1/topics?a=b"}"#);
-    let head = r#"{"id":7,"path":"/v1/leases/a","headers":{"a":"b"},"lazy":true}"#;
+    let head = r#"{"id":7,"path":"/v1/clients/a","headers":{"a":"b"},"lazy":true}"#;
     seeds.put("socket", "request", format!("{head}\n{{}}\n").as_bytes());
+    let token = "AQ0_".repeat(20);
+    seeds.put("socket", "token", token.as_bytes());
+    let head =
+        r#"{"id":1,"op":"publish","topic":"a","batch":true,"traceparent":"t","tracestate":"s"}"#;
+    seeds.put("socket", "publish", format!("{head}\n{small}\n{whole}").as_bytes());
+    for (op, body) in [
+        (
+            "subscribe",
+            r#"{"client":{"id":"a"},"sequence":1,"holding":["TOKEN"],"plan":{"workers":2,"handlers":[{"topic":"a.*","max_silence_ms":9,"retry":{"first_ms":1}}]}}"#,
+        ),
+        (
+            "report",
+            r#"{"outcomes":[{"token":"TOKEN","outcome":"ack","state":1}],"running":[{"token":"TOKEN","for_ms":1}]}"#,
+        ),
+        ("open_steps", r#"{"token":"TOKEN","from_step":1}"#),
+        (
+            "record_step",
+            r#"{"token":"TOKEN","step":{"name":"a","input_hash":"00000000000000ff","started_ms":1,"duration_ms":2}}"#,
+        ),
+    ] {
+        let head = format!(r#"{{"id":1,"op":"{op}","service":"mail","lazy":true}}"#);
+        seeds.put("socket", op, format!("{head}\n{}", body.replace("TOKEN", &token)).as_bytes());
+    }
     seeds.put("ndjson", "lines", format!("{small}\r\n\n{whole}\n {small}\n").as_bytes());
     seeds.put("ndjson", "one_bad", format!("{small}\n{bad}\n{{\"type\":\n").as_bytes());
     for name in ["users", "orders.eu", "x-1_2.y", "a..b", "../x", "Users"] {

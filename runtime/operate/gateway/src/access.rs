@@ -10,14 +10,13 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use subtle::ConstantTimeEq;
 use tidings_actors::instance::Secret;
 use tidings_api::Permission;
 use tidings_api::error_codes;
 use tidings_node::credentials::refused_services::RefusedService;
 use tidings_node::handle::NodeHandle;
-use tidings_node::http_consumers::LeaseId;
 use tidings_types::credential::Role;
 use tidings_types::limits::TOKEN_BYTES_MIN;
 
@@ -83,25 +82,53 @@ impl AccessControl {
     }
 }
 
-/// Checks that the caller's credential, if it has sent one, is valid and allows this route.
+/// What a request or a native frame accesses.
+#[derive(Clone, Copy)]
+pub(crate) struct Target<'a> {
+    pub(crate) permission: Permission,
+    /// The topic or service that the permission refers to, if any.
+    pub(crate) name: &'a str,
+    /// Whether the node must first catch up with the leader, so that it knows the credential's latest change.
+    pub(crate) needs_leader: bool,
+}
+
+impl<'a> Target<'a> {
+    pub(crate) fn of(matched: Matched, path: &'a str) -> Self {
+        let permission = matched.permission;
+        let param = match permission {
+            Permission::Publisher | Permission::TopicReader | Permission::TopicOwner => "{topic}",
+            _ => "{service}",
+        };
+        // Monitoring matters most while there is no leader.
+        Self {
+            permission,
+            name: matched.param(path, param),
+            needs_leader: !matched.is_monitoring(),
+        }
+    }
+}
+
+/// Checks that the caller's credential, if it has sent one, is valid and allows the target. Returns the caller with its
+/// current role.
 pub(crate) async fn authorize(
-    caller: Caller,
-    matched: Matched,
-    uri: &Uri,
+    caller: &Caller,
+    target: Target<'_>,
     node: &NodeHandle,
 ) -> Result<(Caller, Identity), Problem> {
-    let Caller::Service(secret) = &caller else {
-        let is_checked = matched.permission != Permission::Public;
-        return Ok((caller, if is_checked { Identity::of_token() } else { Identity::default() }));
+    let Some(secret) = caller.sent_secret() else {
+        let is_checked = target.permission != Permission::Public;
+        return Ok((
+            Caller::Operator,
+            if is_checked { Identity::of_token() } else { Identity::default() },
+        ));
     };
     let decide = || {
         let credential = node.authenticate(secret).ok_or_else(|| invalid_secret(node, secret))?;
         let permissions = credential.permissions.clone();
         let identity = Identity { name: Some(secret.name().clone()), permissions };
-        check_role(&identity, matched, uri).map(|action| (identity, action))
+        check_role(&identity, target).map(|action| (identity, action))
     };
-    // Monitoring matters most while there is no leader, so for it the knowledge of this node suffices.
-    let (identity, action) = match matched.is_monitoring().then(decide) {
+    let (identity, action) = match (!target.needs_leader).then(decide) {
         Some(Ok(allowed)) => allowed,
         _ => {
             // This node may not have applied the latest change of the credential yet.
@@ -109,30 +136,28 @@ pub(crate) async fn authorize(
             decide()?
         }
     };
+    let caller = Caller::with_role(secret.clone(), identity.role());
     if let Some(action) = action
         && let Err(problem) = caller.check(node, action).await
     {
-        if matched.permission == Permission::Consumer && problem.status() == StatusCode::FORBIDDEN {
+        if target.permission == Permission::Consumer && problem.status() == StatusCode::FORBIDDEN {
             node.refused_services().note(RefusedService {
                 credential: secret.name().clone(),
-                group: group(matched.param(uri.path(), "{service}").to_owned())?,
+                group: group(target.name.to_owned())?,
                 reason: problem.detail().to_owned(),
             });
         }
         return Err(problem);
     }
-    Ok((
-        if identity.role() == Role::Admin { Caller::Admin(secret.clone()) } else { caller },
-        identity,
-    ))
+    Ok((caller, identity))
 }
 
 /// Checks the role, and returns the action that the permissions must allow too. Handlers check the topics in a body.
-fn check_role(identity: &Identity, matched: Matched, uri: &Uri) -> Result<Option<Action>, Problem> {
+fn check_role(identity: &Identity, target: Target<'_>) -> Result<Option<Action>, Problem> {
     let Identity { permissions, .. } = identity;
-    let param = |name| matched.param(uri.path(), name).to_owned();
+    let name = || target.name.to_owned();
     let consume = |group| Ok(Some(Action::Consume(group, Vec::new())));
-    let needed = match (matched.permission, identity.role()) {
+    let needed = match (target.permission, identity.role()) {
         (_, Role::Admin)
         | (Permission::Public | Permission::Credential, _)
         | (Permission::Metrics, Role::Metrics | Role::Viewer | Role::Reader | Role::Team)
@@ -141,14 +166,13 @@ fn check_role(identity: &Identity, matched: Matched, uri: &Uri) -> Result<Option
             Permission::KeyReader | Permission::TopicReader | Permission::ServiceReader,
             Role::Reader,
         ) => return Ok(None),
-        (Permission::Publisher, _) => return Ok(Some(Action::Publish(topic(param("{topic}"))?))),
-        (Permission::Consumer, _) => return consume(group(param("{service}"))?),
-        (Permission::LeaseHolder, _) => return consume(param("{lease}").parse::<LeaseId>()?.group),
+        (Permission::Publisher, _) => return Ok(Some(Action::Publish(topic(name())?))),
+        (Permission::Consumer, _) => return consume(group(name())?),
         (Permission::Metrics, _) => "the role metrics, viewer, reader, team or admin".to_owned(),
         (Permission::Viewer, _) => "the role viewer, reader, team or admin".to_owned(),
         (Permission::Admin, _) => "the role admin".to_owned(),
         (needed @ (Permission::Member | Permission::KeyReader), _) => {
-            let group = group(param("{service}"))?;
+            let group = group(name())?;
             if permissions.may_join(&group) {
                 return Ok(None);
             }
@@ -156,7 +180,7 @@ fn check_role(identity: &Identity, matched: Matched, uri: &Uri) -> Result<Option
             format!("the role {role} or admin, or a credential with the service {group}")
         }
         (needed @ (Permission::ServiceReader | Permission::ServiceOwner), role) => {
-            let group = group(param("{service}"))?;
+            let group = group(name())?;
             if role == Role::Team && permissions.may_join(&group) {
                 return consume(group);
             }
@@ -165,10 +189,10 @@ fn check_role(identity: &Identity, matched: Matched, uri: &Uri) -> Result<Option
             format!("the role {roles}, or a team that has the service {group}")
         }
         (Permission::TopicReader, _) => {
-            return identity.clear_topic(&topic(param("{topic}"))?).map(|_| None);
+            return identity.clear_topic(&topic(name())?).map(|_| None);
         }
         (Permission::TopicOwner, _) => {
-            let topic = topic(param("{topic}"))?;
+            let topic = topic(name())?;
             if identity.can_operate_topic(&topic) {
                 return Ok(None);
             }

@@ -1,18 +1,15 @@
-//! Which node answers a request: this node, this node once it is up to date, the leader, or the node of a lease.
+//! Which node answers a request: this node, this node once it is up to date, or the leader.
 
 use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::MethodRouter;
-use tidings_actors::error::CommandError;
 use tidings_api::error_codes;
-use tidings_node::http_consumers::LeaseId;
 
 use crate::api::Api;
 use crate::caller::Caller;
 use crate::forward::{IsForwarded, read_response, write_request};
-use crate::limits::{COMMAND_BYTES_MAX, REPORT_BYTES_MAX};
-use crate::params::PathParams;
+use crate::limits::COMMAND_BYTES_MAX;
 use crate::problem::Problem;
 
 /// The node that answers the requests of a route.
@@ -24,8 +21,6 @@ pub(crate) enum AnsweredBy {
     UpToDateNode,
     /// The leader, which alone knows which events are being delivered.
     Leader,
-    /// The node that has granted the lease in the path.
-    NodeOfLease,
 }
 
 impl AnsweredBy {
@@ -34,9 +29,6 @@ impl AnsweredBy {
             Self::AnyNode => methods,
             Self::UpToDateNode => methods.route_layer(from_fn_with_state(api.clone(), catch_up)),
             Self::Leader => methods.route_layer(from_fn_with_state(api.clone(), ask_leader)),
-            Self::NodeOfLease => {
-                methods.route_layer(from_fn_with_state(api.clone(), ask_node_of_lease))
-            }
         }
     }
 }
@@ -72,29 +64,5 @@ async fn ask_leader(
         // This node has become the leader.
         None => Ok(next.run(Request::from_parts(parts, body.bytes.clone().into())).await),
         Some(response) => read_response(response),
-    }
-}
-
-async fn ask_node_of_lease(
-    State(api): State<Api>,
-    PathParams(lease): PathParams<String>,
-    request: Request,
-    next: Next,
-) -> Result<Response, Problem> {
-    let lease @ LeaseId { node, .. } = lease.parse()?;
-    if node == api.handle().id() || request.extensions().get::<IsForwarded>().is_some() {
-        return Ok(next.run(request).await);
-    }
-    let (parts, body) = request.into_parts();
-    let body = api.read_body(&Caller::of(&parts.extensions), body, REPORT_BYTES_MAX).await?;
-    match api.handle().forward_http_to(node, write_request(&parts, &body.bytes)).await {
-        Err(CommandError::NotProposed) => {
-            if api.leases().has_lost_node(&lease).await {
-                return Err(api.leases().why_ended(&lease).await.into());
-            }
-            let detail = format!("{node}, which has granted the lease, cannot be reached");
-            Err(Problem::new(error_codes::NOT_PROPOSED, detail))
-        }
-        response => read_response(response?),
     }
 }

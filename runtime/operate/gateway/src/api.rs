@@ -16,13 +16,12 @@ use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::Leases;
 use tidings_types::quota::Quota;
 
-pub(crate) use self::response::{ApiResult, Reply};
+pub(crate) use self::response::{ApiResult, Content, Reply};
 use self::response::{cleared, description, json, ok, ok_cleared, ok_for, untyped};
 use crate::body::{BodyBudget, HeldMemory, RequestBody};
 use crate::caller::Caller;
 use crate::event_request::json_problem;
 use crate::identity::Identity;
-use crate::lease_requests::KnownRequests;
 use crate::limits::{BODIES_BYTES_MAX, COMMAND_BYTES_MAX};
 use crate::live::Live;
 use crate::params::{demand_json, query};
@@ -53,6 +52,7 @@ pub(crate) mod runs;
 pub(crate) mod scheduled;
 pub(crate) mod schedules;
 pub(crate) mod schemas;
+pub(crate) mod service_call;
 pub(crate) mod services;
 pub(crate) mod socket;
 pub(crate) mod state;
@@ -74,7 +74,6 @@ struct Shared {
     budget: BodyBudget,
     live: Live,
     leases: Leases,
-    lease_requests: KnownRequests,
 }
 
 impl fmt::Debug for Api {
@@ -89,8 +88,7 @@ impl Api {
         let live = Live::new(Arc::clone(&admin));
         let budget = BodyBudget::default();
         let leases = Leases::new(admin.node().clone());
-        let lease_requests = KnownRequests::default();
-        Self { shared: Arc::new(Shared { admin, publisher, budget, live, leases, lease_requests }) }
+        Self { shared: Arc::new(Shared { admin, publisher, budget, live, leases }) }
     }
 
     pub(crate) fn handle(&self) -> &NodeHandle {
@@ -111,10 +109,6 @@ impl Api {
 
     pub(crate) fn leases(&self) -> &Leases {
         &self.shared.leases
-    }
-
-    fn lease_requests(&self) -> &KnownRequests {
-        &self.shared.lease_requests
     }
 
     /// Reads a body within the caller's memory quota, unless its credential is revoked meanwhile.

@@ -116,6 +116,15 @@ impl HeldMemory {
         self.permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
     }
 
+    /// Counts a body that has already arrived, with the limits of [`BodyBudget::read`].
+    pub(crate) fn hold(mut self, bytes: Bytes, bytes_max: usize) -> Result<RequestBody, Problem> {
+        if bytes.len() > bytes_max {
+            return Err(too_large(bytes.len() as u64, bytes_max));
+        }
+        self.grow(bytes.len())?;
+        Ok(RequestBody { bytes, memory: self })
+    }
+
     /// Takes `n_bytes` more.
     ///
     /// # Errors

@@ -7,7 +7,7 @@ use tidings_api::error_codes;
 use tidings_api::time_text;
 use tidings_core::error::PublishError;
 use tidings_node::handle::NodeHandle;
-use tidings_types::credential::Forbidden;
+use tidings_types::credential::{Forbidden, Role};
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::quota::{Quota, QuotaExceeded};
 use tokio::time::timeout;
@@ -44,6 +44,10 @@ impl Caller {
     /// The caller that access control has noted in a request.
     pub(crate) fn of(extensions: &Extensions) -> Self {
         extensions.get().cloned().unwrap_or(Self::Operator)
+    }
+
+    pub(crate) fn with_role(secret: Secret, role: Role) -> Self {
+        if role == Role::Admin { Self::Admin(secret) } else { Self::Service(secret) }
     }
 
     /// The secret that it has sent, also as an administrator.
@@ -177,6 +181,18 @@ impl Caller {
         let is_name = (1..=PROGRAM_BYTES_MAX).contains(&program.len())
             && program.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
         (is_name && library.starts_with("tidings-")).then_some(program)
+    }
+
+    /// Checks that a waiting caller may still consume a group. An administrator may have lost its role meanwhile.
+    pub(crate) async fn recheck_consumer(
+        &self,
+        node: &NodeHandle,
+        group: &GroupName,
+    ) -> Result<(), Problem> {
+        let Some(secret) = self.sent_secret() else { return Ok(()) };
+        let valid = node.authenticate(secret).ok_or_else(|| invalid_secret(node, secret))?;
+        let current = Self::with_role(secret.clone(), valid.permissions.role);
+        current.check(node, Action::Consume(group.clone(), Vec::new())).await
     }
 
     /// Checks the secret and the action against the state that this node has applied.

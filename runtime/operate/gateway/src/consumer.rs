@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use tidings_actors::instance::Secret;
 use tidings_actors::instance::rpcs::Program;
 use tidings_actors::service::{HandlerPolicy, OnMaxAttempts, headers};
 use tidings_api::error_codes;
@@ -15,7 +16,8 @@ use tidings_core::cron;
 use tidings_core::declaration::{Batching, Limit, Period, Priority, Rate, TenantLimit};
 use tidings_core::retry::RetryPolicy;
 use tidings_node::http_consumers::{
-    ClientIdentity, Consumer, LeaseError, LeaseTerms, Plan, PlannedHandler, WORKERS_MAX,
+    ClientIdentity, Consumer, HOLDING_MAX, Holding, LeaseCall, LeaseError, LeaseTerms, Plan,
+    PlannedHandler, WORKERS_MAX,
 };
 use tidings_types::ask::{ANSWERS_TYPE_PREFIX, is_answers_type};
 use tidings_types::credential::TopicPattern;
@@ -36,8 +38,8 @@ use tidings_types::workflow::{
 };
 
 use crate::limits::{
-    BACK_OFF_MS, BATCH_WAIT_MS, LEASE_EVENTS, LEASE_MS, LEASE_MS_DEFAULT, LEASE_WAIT_MS,
-    LEASE_WAIT_MS_DEFAULT, STALL_MS,
+    BACK_OFF_MS, BATCH_EVENTS, BATCH_WAIT_MS, LEASE_EVENTS, LEASE_MS, LEASE_MS_DEFAULT,
+    LEASE_WAIT_MS, LEASE_WAIT_MS_DEFAULT, MAX_SILENCE_MS,
 };
 use crate::params::group;
 use crate::problem::Problem;
@@ -66,24 +68,47 @@ pub(crate) fn consumer(
             "plan.workers needs client.id, by which the node tells which process has crashed",
         ));
     }
-    if body.only_resumed && plan.workers.is_none() {
-        return Err(wrong("only_resumed needs plan.workers, without which nothing is handed over"));
-    }
+    check_mistakes(&[
+        (
+            body.sequence.is_some() && plan.workers.is_none(),
+            "sequence needs client.id and plan.workers",
+        ),
+        (
+            !body.holding.is_empty() && body.sequence.is_none(),
+            "holding needs sequence, so that the node can ignore outdated requests",
+        ),
+    ])?;
     let group = match client.id {
         _ if !plan.is_broadcast => name,
         // The group follows its client from node to node, as it would follow a data directory.
         Some(id) => name.owned_by(GroupOwner::Directory(id)).map_err(|it| wrong(it.to_string()))?,
         None => return Err(wrong("plan.broadcast needs client.id, which names the service")),
     };
-    Ok(Consumer { client, group, plan, only_resumes: body.only_resumed })
+    Ok(Consumer { client, group, plan })
 }
 
-pub(crate) fn terms(body: &LeaseRequest) -> Result<LeaseTerms, Problem> {
+/// The parts of a lease request that may differ between a consumer's requests.
+pub(crate) fn lease_call(
+    body: &LeaseRequest,
+    holder: Option<&Secret>,
+) -> Result<LeaseCall, Problem> {
+    within("the length of holding", body.holding.len() as u64, 0..=HOLDING_MAX as u64)?;
+    let tokens =
+        body.holding.iter().map(|token| token.parse()).collect::<Result<_, LeaseError>>()?;
+    Ok(LeaseCall {
+        terms: terms(body)?,
+        holding: body.sequence.map(|sequence| Holding { sequence, tokens }),
+        crash: body.crash.clone(),
+        holder: holder.cloned(),
+    })
+}
+
+fn terms(body: &LeaseRequest) -> Result<LeaseTerms, Problem> {
     let n_events_max = within("max_events", body.max_events.unwrap_or(1), LEASE_EVENTS)?;
     let wait_ms = within("wait_ms", body.wait_ms.unwrap_or(LEASE_WAIT_MS_DEFAULT), LEASE_WAIT_MS)?;
     let lease_ms = within("lease_ms", body.lease_ms.unwrap_or(LEASE_MS_DEFAULT), LEASE_MS)?;
     let [wait, duration] = [wait_ms, lease_ms].map(Duration::from_millis);
-    Ok(LeaseTerms { n_events_max: n_events_max as usize, wait, duration, number: None })
+    Ok(LeaseTerms { n_events_max: n_events_max as usize, wait, duration })
 }
 
 /// The hash by which all nodes know a client.
@@ -158,7 +183,7 @@ fn plan(group: &GroupName, body: &LeaseRequest) -> Result<Plan, Problem> {
     let workers = options.workers.map(|n| within("plan.workers", n, 1..=WORKERS_MAX as u64));
     let batching = match &options.batch {
         Some(batch) => Batching {
-            size: within("plan.batch.size", batch.size, LEASE_EVENTS)? as usize,
+            size: within("plan.batch.size", batch.size, BATCH_EVENTS)? as usize,
             wait: Duration::from_millis(within(
                 "plan.batch.wait_ms",
                 batch.wait_ms,
@@ -266,7 +291,7 @@ fn handlers(body: &LeaseRequest, options: &PlanRequest) -> Result<Vec<PlannedHan
         types,
         policy,
         is_batched: false,
-        stall: Duration::ZERO,
+        max_silence: Duration::ZERO,
         priority: Priority::Normal,
         is_cancellable: false,
     };
@@ -298,8 +323,9 @@ fn handler(body: &HandlerRequest, default: HandlerPolicy) -> Result<PlannedHandl
         Some(schedule) => ([TopicPattern::ticks()].into(), [tick_type(&schedule.name)].into()),
         None => (patterns(&body.topic)?, body.kind.iter().cloned().collect()),
     };
-    let stall_ms = within("stall_ms", body.stall_ms.unwrap_or_default(), STALL_MS)?;
-    let stall = Duration::from_millis(stall_ms);
+    let max_silence_ms =
+        within("max_silence_ms", body.max_silence_ms.unwrap_or_default(), MAX_SILENCE_MS)?;
+    let max_silence = Duration::from_millis(max_silence_ms);
     let priority = match body.priority {
         Some(HandlerPriority::Low) => Priority::Low,
         Some(HandlerPriority::Normal) | None => Priority::Normal,
@@ -310,7 +336,7 @@ fn handler(body: &HandlerRequest, default: HandlerPolicy) -> Result<PlannedHandl
         types,
         policy,
         is_batched: body.batch,
-        stall,
+        max_silence,
         priority,
         is_cancellable: body.cancellable,
     })
@@ -412,7 +438,7 @@ fn check_workflows(plan: &Plan) -> Result<(), Problem> {
 fn check_options(plan: &Plan) -> Result<(), Problem> {
     let is_stateful = plan.state_version.is_some();
     let is_batched = plan.handlers.iter().any(|handler| handler.is_batched);
-    let may_stall = plan.handlers.iter().any(|handler| !handler.stall.is_zero());
+    let may_be_silent = plan.handlers.iter().any(|handler| !handler.max_silence.is_zero());
     let handles_answers =
         plan.handlers.iter().flat_map(|it| &it.types).any(|it| is_answers_type(it));
     let mistakes = [
@@ -424,7 +450,7 @@ fn check_options(plan: &Plan) -> Result<(), Problem> {
         (!is_stateful && plan.handles_timers(), "a handler of timers needs plan.state_version"),
         (!is_stateful && handles_answers, "a handler of answers needs plan.state_version"),
         (is_batched && plan.workers.is_none(), "a batch handler needs plan.workers"),
-        (may_stall && plan.workers.is_none(), "stall_ms needs plan.workers"),
+        (may_be_silent && plan.workers.is_none(), "max_silence_ms needs plan.workers"),
     ];
     check_mistakes(&mistakes)
 }

@@ -156,18 +156,55 @@ fn cloud_event_problem(error: BadCloudEvent) -> Problem {
     }
 }
 
+/// A request's W3C Trace Context. A value is empty if it is absent or unusable.
+#[derive(Debug, Default)]
+pub(crate) struct TraceContext {
+    parent: String,
+    state: String,
+}
+
+impl TraceContext {
+    pub(crate) fn new(parent: Option<String>, state: Option<String>) -> Self {
+        let usable = |value: Option<String>| {
+            value.filter(|it| is_usable_trace_header(it)).unwrap_or_default()
+        };
+        Self { parent: usable(parent), state: usable(state) }
+    }
+
+    pub(crate) fn of(request: &HeaderMap) -> Self {
+        let [parent_name, state_name] = TRACE_CONTEXT;
+        let values = |name| request.get_all(name).iter().filter_map(|value| value.to_str().ok());
+        let Some(parent) = values(parent_name).find(|it| is_usable_trace_header(it)) else {
+            return Self::default();
+        };
+        Self::new(Some(parent.to_owned()), Some(values(state_name).collect::<Vec<_>>().join(",")))
+    }
+
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+        self.headers().find(|(own, _)| *own == name).map(|(_, value)| value)
+    }
+
+    fn headers(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let values = [self.parent.as_str(), self.state.as_str()];
+        TRACE_CONTEXT.into_iter().zip(values).filter(|(_, value)| !value.is_empty())
+    }
+}
+
+fn is_usable_trace_header(value: &str) -> bool {
+    (1..=TRACE_HEADER_BYTES_MAX).contains(&value.len())
+        && value.bytes().all(|byte| matches!(byte, b'\t' | b' '..=b'~'))
+}
+
 /// Gives the W3C Trace Context of a request to each of its events that has none of its own, as far as the
 /// event and the batch have capacity for it.
-pub(crate) fn inherit_trace_context(events: &mut [EventRequest<'_>], request: &HeaderMap) {
-    let [parent_name, state_name] = TRACE_CONTEXT;
-    let values = |name| request.get_all(name).iter().filter_map(|value| value.to_str().ok());
-    let is_usable = |value: &str| (1..=TRACE_HEADER_BYTES_MAX).contains(&value.len());
-    let Some(parent) = values(parent_name).find(|parent| is_usable(parent)) else { return };
+pub(crate) fn inherit_trace_context(events: &mut [EventRequest<'_>], trace: &TraceContext) {
+    if trace.parent.is_empty() {
+        return;
+    }
+    let [parent_name, _] = TRACE_CONTEXT;
     let mut context = Vec::new();
-    headers::put(&mut context, parent_name, parent);
-    let state = values(state_name).collect::<Vec<_>>().join(",");
-    if is_usable(&state) {
-        headers::put(&mut context, state_name, &state);
+    for (name, value) in trace.headers() {
+        headers::put(&mut context, name, value);
     }
     let new_id = "0".repeat(ID_BYTES);
     let mut n_bytes: usize = events.iter().map(|it| it.as_new(&new_id, 0).encoded_bytes()).sum();

@@ -15,20 +15,18 @@ use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
 use tidings_actors::instance::Secret;
-use tidings_api::{AuditRecord, error_codes};
+use tidings_api::{AuditRecord, JSON, error_codes};
 use tidings_node::handle::NodeHandle;
 use tidings_types::codec::{decode, encode};
 use tidings_types::id::NodeId;
 
 use crate::caller::Caller;
 use crate::identity::Identity;
-use crate::lease_requests::{REQUEST_NUMBER, UNANSWERED_FROM};
 use crate::limits::FORWARDED_BYTES_MAX;
 use crate::problem::Problem;
 
 /// The headers that travel with a request. Without its user agent, the host would take a client for another one.
-const FORWARDED_HEADERS: [&str; 4] =
-    ["content-type", "user-agent", REQUEST_NUMBER, UNANSWERED_FROM];
+const FORWARDED_HEADERS: [&str; 2] = ["content-type", "user-agent"];
 
 /// Marks a request that another node has sent to this node.
 #[derive(Clone, Copy)]
@@ -66,6 +64,19 @@ impl Forwardable {
 
 pub(crate) fn write_request(parts: &Parts, body: &[u8]) -> Bytes {
     join(&RequestHead::new(&parts.method, &parts.uri, &parts.headers, &parts.extensions), body)
+}
+
+/// Encodes an authorized caller's POST with a JSON body.
+pub(crate) fn write_post(uri: String, caller: &Caller, identity: &Identity, body: &[u8]) -> Bytes {
+    let head = RequestHead {
+        method: Method::POST.to_string(),
+        uri,
+        headers: vec![("content-type".to_owned(), JSON.to_owned())],
+        credential: caller.secret().map(Secret::expose),
+        identity: identity.clone(),
+        audit: None,
+    };
+    join(&head, body)
 }
 
 pub(crate) fn read_response(response: Bytes) -> Result<Response, Problem> {

@@ -34,8 +34,6 @@ mod params;
 mod consumer;
 mod emit;
 
-mod lease_requests;
-
 mod changes;
 
 mod live;
@@ -53,6 +51,7 @@ mod answered_by;
 mod routes;
 
 mod access;
+mod availability;
 
 mod audit;
 

@@ -14,6 +14,8 @@ const MIB: usize = 1024 * KIB;
 pub const BODY_BYTES_MAX: usize = 3 * MIB;
 /// Largest body of a report. It has capacity for the most bytes that one handler may emit, in base64.
 pub const REPORT_BYTES_MAX: usize = 3 * MIB / 2;
+/// Largest body of a lease request. It fits the tokens of all of a client's open events.
+pub const LEASE_REQUEST_BYTES_MAX: usize = REPORT_BYTES_MAX;
 /// Largest body of a read of entries. It has capacity for a page of the longest names.
 pub const ENTRIES_REQUEST_BYTES_MAX: usize = 2 * MIB;
 /// Largest body of any other request to `/v1`.
@@ -71,7 +73,9 @@ pub const PAGE_KEYS_DEFAULT: usize = 100;
 pub const PAGE_KEYS_MAX: usize = 1_000;
 
 /// Events that a client may ask for in one lease.
-pub const LEASE_EVENTS: RangeInclusive<u64> = 1..=256;
+pub const LEASE_EVENTS: RangeInclusive<u64> = 0..=256;
+/// Events in one call of a batch handler. A batch must fit into one lease.
+pub const BATCH_EVENTS: RangeInclusive<u64> = 1..=*LEASE_EVENTS.end();
 /// The pages of answers in a lease end with the page that takes them beyond this size. The client reads the others.
 pub const LEASE_ANSWERS_BYTES_MAX: usize = MIB;
 /// The same for the open workflow runs in a lease.
@@ -93,7 +97,7 @@ pub const LEASE_MS: RangeInclusive<u64> = 1_000..=3_600_000;
 /// The default of that time.
 pub const LEASE_MS_DEFAULT: u64 = 30_000;
 /// How long a handler may keep its client from sending heartbeats.
-pub const STALL_MS: RangeInclusive<u64> = 0..=86_400_000;
+pub const MAX_SILENCE_MS: RangeInclusive<u64> = 0..=86_400_000;
 /// The delay that a consumer can ask for before a retry: a day.
 pub const RETRY_DELAY_MS: RangeInclusive<u64> = 0..=86_400_000;
 /// The emitted events of one report. They inherit headers, so they can be much larger than the request.

@@ -42,19 +42,18 @@ pub(crate) fn payload<'a>(
     data_base64: Option<&str>,
 ) -> Result<Cow<'a, [u8]>, Problem> {
     let wrong_shape = |detail: &str| Problem::new(error_codes::WRONG_SHAPE, detail);
-    let data = data.map(RawValue::get);
     let Some(encoded) = data_base64 else {
-        let data = data.unwrap_or("null");
-        json::check(data).map_err(|error| {
+        let data = data.unwrap_or(RawValue::NULL);
+        json::check_limits(data).map_err(|error| {
             Problem::new(error_codes::BAD_EVENT, format!("data cannot be decoded: {error}"))
         })?;
-        return Ok(data.as_bytes().into());
+        return Ok(data.get().as_bytes().into());
     };
     let bytes = STANDARD
         .decode(encoded)
         .map_err(|error| wrong_shape(&format!("data_base64 is not base64: {error}")))?;
     // A user who edits `data` of an event that also has `data_base64` must not get the old bytes.
-    if data.is_some_and(|data| !tokens(data.as_bytes()).eq(tokens(&bytes))) {
+    if data.is_some_and(|data| !tokens(data.get().as_bytes()).eq(tokens(&bytes))) {
         return Err(wrong_shape("data and data_base64 differ: leave out one of them"));
     }
     Ok(bytes.into())

@@ -385,11 +385,13 @@ impl From<&LeaseError> for Problem {
             LeaseError::TooManyRequests { .. } => error_codes::TOO_MANY_REQUESTS,
             LeaseError::Draining => error_codes::STOPPING,
             LeaseError::DiskSlow => error_codes::DISK_SLOW,
-            LeaseError::Ended => error_codes::LEASE_ENDED,
-            LeaseError::HandedOver => error_codes::LEASE_HANDED_OVER,
-            LeaseError::HostedBy(_) => error_codes::NOT_PROPOSED,
+            LeaseError::Ended | LeaseError::Step(StepLogError::Fenced) => error_codes::LEASE_ENDED,
+            LeaseError::MalformedToken | LeaseError::MixedTokens => error_codes::WRONG_SHAPE,
+            LeaseError::HostedBy(_)
+            | LeaseError::Undecided
+            | LeaseError::NotConnected
+            | LeaseError::HostUnreachable { .. } => error_codes::NOT_PROPOSED,
             LeaseError::Command(command) => return command.into(),
-            LeaseError::Step(StepLogError::Fenced) => error_codes::STEP_FENCED,
             LeaseError::Step(StepLogError::NoCapacity(_)) => error_codes::NO_CAPACITY_FOR_STEPS,
             LeaseError::Step(StepLogError::TooLarge(_)) => error_codes::STEPS_TOO_LARGE,
             // The step may be recorded, but a repeat is harmless.

@@ -67,8 +67,8 @@ no_data! {
 // These also have something that was made for this caller: its secret, the faults of its report, or its reply.
 no_data! {
     IssuedCredential,
-    LeaseStateInfo,
     PublishedInfo,
+    ReportResultInfo,
     RunResultInfo,
 }
 

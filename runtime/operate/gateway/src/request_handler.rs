@@ -13,15 +13,15 @@ use tidings_actors::cluster::BoxFuture;
 use tidings_admin::Admin;
 use tidings_api::error_codes;
 use tidings_http::connections::Connection;
-use tidings_http::error_response::MissedCommit;
 use tidings_http::responder::{Audience, Client, Responder, Upgraded};
 use tidings_http::routers::{Routers, check_permit, is_own};
 use tidings_link::instances::Secret;
 use tidings_types::quota::Quota;
 
-use crate::access::{AccessControl, authorize};
+use crate::access::{AccessControl, Target, authorize};
 use crate::api::Api;
 use crate::audit::{self, RecentBackups};
+use crate::availability::{check_disk, explain_stall};
 use crate::forward;
 use crate::problem::Problem;
 use crate::routes::{DirectCall, Matched, router};
@@ -96,18 +96,17 @@ impl RequestHandler {
         let access = access.and_then(|()| matched.check_query(query));
         let is_refused = access.is_err();
         let access = access.and_then(|()| Ok(check_permit(path, client)?));
-        let access = access.and_then(|()| if is_own { self.check_disk(matched) } else { Ok(()) });
+        let access = access.and_then(|()| match matched.route {
+            Some(route) if is_own => check_disk(self.admin.node(), route),
+            _ => Ok(()),
+        });
         let mut response = match access {
             Err(problem) => problem.into_response(),
             Ok(()) if is_own => self.answer_admitted(matched, request).await,
             Ok(()) => self.routers.answer_users(request).await,
         };
-        if let Some(MissedCommit(error)) = response.extensions_mut().remove()
-            && let Some(stall) = self.admin.node().stall().filter(|_| is_operator && !is_refused)
-        {
-            response = error.explained_by(&stall.explanation()).into_response();
-        }
         if is_operator && !is_refused {
+            response = explain_stall(self.admin.node(), response);
             response.headers_mut().insert(CLUSTER, self.cluster.clone());
         }
         // People open the node's address in a browser. A service can have that route for itself.
@@ -133,7 +132,8 @@ impl RequestHandler {
     ) -> Result<(), Problem> {
         let node = self.admin.node();
         let caller = self.access.check(matched.permission, &head.headers)?;
-        let (caller, identity) = authorize(caller, matched, &head.uri, node).await?;
+        let (caller, identity) =
+            authorize(&caller, Target::of(matched, head.uri.path()), node).await?;
         if head.headers.get(CLUSTER).is_some_and(|meant| *meant != self.cluster) {
             let cluster = node.cluster_id();
             let detail = format!("the header {CLUSTER} names another cluster than {cluster}");
@@ -151,26 +151,13 @@ impl RequestHandler {
         Ok(())
     }
 
-    /// Sends a client to another node if this node's disk would make it wait.
-    fn check_disk(&self, matched: Matched) -> Result<(), Problem> {
-        let node = self.admin.node();
-        if node.condition().is_disk_outlier() && matched.needs_own_replica() {
-            let detail = format!(
-                "the disk of {} is much slower than the disks of the other nodes",
-                node.id()
-            );
-            return Err(Problem::new(error_codes::DISK_SLOW, detail));
-        }
-        Ok(())
-    }
-
     /// Answers a request to the node's own routes, and records it if it is a change or a backup.
     async fn answer_admitted(&self, matched: Matched, request: Request) -> Response {
         let answer = |request| self.routers.answer_own(request);
         let recorded = matched.route.filter(|route| {
             audit::needs_record(self.admin.node(), &self.backups, *route, &request)
         });
-        let direct = DirectCall::of(matched, request.uri().path(), self.admin.node().id());
+        let direct = DirectCall::of(matched, request.uri().path());
         match (recorded, direct) {
             // Boxed, because most requests are no changes, and their futures should stay small.
             (Some(route), _) => {

@@ -11,8 +11,6 @@ use tidings_api::error_codes;
 use tidings_api::routes::{self, Route};
 use tidings_api::{Endpoint, Permission};
 use tidings_http::routers::{answer_guarded, is_reserved};
-use tidings_node::http_consumers::LeaseId;
-use tidings_types::id::NodeId;
 
 use crate::answered_by::AnsweredBy;
 use crate::api::{
@@ -63,9 +61,9 @@ handlers! {
     ListScheduled: UpToDateNode, scheduled::list;
     CancelScheduled: UpToDateNode, scheduled::cancel;
     Lease: AnyNode, leases::lease;
-    Report: NodeOfLease, reports::report;
-    OpenSteps: NodeOfLease, steps::open;
-    RecordStep: NodeOfLease, steps::record;
+    Report: AnyNode, reports::report;
+    OpenSteps: AnyNode, steps::open;
+    RecordStep: AnyNode, steps::record;
     // The two reads of handlers catch up by themselves, and only if they must.
     ReadAnswers: AnyNode, answers::read;
     ReadEntries: AnyNode, entries::read;
@@ -176,25 +174,19 @@ pub(crate) struct DirectCall {
 }
 
 impl DirectCall {
-    /// The call for a publish, a lease, a report or a step that this node answers itself. Other requests need the router.
-    pub(crate) fn of(matched: Matched, path: &str, node: NodeId) -> Option<Self> {
+    /// The call for a publish, a lease, a report or a step. Other requests need the router.
+    pub(crate) fn of(matched: Matched, path: &str) -> Option<Self> {
         let route = matched.route?;
         let param = match route {
             Route::Publish => "{topic}",
-            Route::Lease => "{service}",
-            Route::Report | Route::OpenSteps | Route::RecordStep => "{lease}",
+            Route::Lease | Route::Report | Route::OpenSteps | Route::RecordStep => "{service}",
             _ => return None,
         };
         let value = matched.param(path, param);
         let needs_no_decoding = !value.is_empty() && !value.contains('%');
         let (by, handler) = handler_of(route);
-        let is_answered_here = match by {
-            AnsweredBy::AnyNode => true,
-            AnsweredBy::NodeOfLease => value.parse::<LeaseId>().is_ok_and(|it| it.node == node),
-            AnsweredBy::UpToDateNode | AnsweredBy::Leader => false,
-        };
         let params = vec![(param.trim_matches(['{', '}']).to_owned(), value.to_owned())];
-        (needs_no_decoding && is_answered_here).then_some(Self { handler, params })
+        (needs_no_decoding && by == AnsweredBy::AnyNode).then_some(Self { handler, params })
     }
 
     pub(crate) async fn answer(self, api: Api, request: Request) -> Response {
@@ -252,17 +244,6 @@ impl Matched {
         })
     }
 
-    /// Whether it may wait for this node's replica, while any other node could answer it instead. Leases have their own
-    /// check, which also covers the requests that other nodes forward.
-    pub(crate) fn needs_own_replica(self) -> bool {
-        self.route.is_some_and(|it| {
-            matches!(
-                it,
-                Route::Publish | Route::ReadAnswers | Route::ReadEntries | Route::CancelEvents
-            ) || handler_of(it).0 == AnsweredBy::UpToDateNode
-        })
-    }
-
     /// The segment of the path for a parameter such as `{service}`. It is empty, and so no name, if there is none.
     pub(crate) fn param<'a>(self, path: &'a str, name: &str) -> &'a str {
         let mut segments = self.pattern.split('/').zip(path.split('/'));
@@ -283,6 +264,13 @@ impl Matched {
             format!("unknown parameter `{name}`: {route} takes no query; nothing was done");
         Err(Problem::new(error_codes::BAD_QUERY, detail))
     }
+}
+
+/// Whether a route may wait for this node's replica, while any other node could answer it instead. Leases have their own
+/// check, which also covers the requests that other nodes forward.
+pub(crate) fn needs_own_replica(route: Route) -> bool {
+    matches!(route, Route::Publish | Route::ReadAnswers | Route::ReadEntries | Route::CancelEvents)
+        || handler_of(route).0 == AnsweredBy::UpToDateNode
 }
 
 /// Each request tries many patterns. They begin alike, so the comparison starts at the end.
@@ -319,17 +307,17 @@ mod tests {
     #[test]
     fn only_the_plain_requests_of_a_job_skip_the_router() {
         let params = |method: Method, path: &str| {
-            DirectCall::of(Matched::of(&method, path), path, NodeId::new(1)).map(|it| it.params)
+            DirectCall::of(Matched::of(&method, path), path).map(|it| it.params)
         };
         for (path, name, value) in [
             ("/v1/topics/orders/events", "topic", "orders"),
             ("/v1/services/billing/lease", "service", "billing"),
-            ("/v1/leases/1.9f2c.billing", "lease", "1.9f2c.billing"),
+            ("/v1/services/billing/report", "service", "billing"),
         ] {
             assert_eq!(params(Method::POST, path), Some(vec![(name.to_owned(), value.to_owned())]));
             assert_eq!(params(Method::GET, path), None, "{path}");
         }
-        for path in ["/v1/topics/%6f/events", "/v1/topics//events", "/v1/leases/2.9f2c.billing"] {
+        for path in ["/v1/topics/%6f/events", "/v1/topics//events"] {
             assert_eq!(params(Method::POST, path), None, "{path}");
         }
     }

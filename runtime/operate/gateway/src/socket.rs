@@ -1,4 +1,4 @@
-//! The socket: a WebSocket that carries the concurrent requests of one client to the ordinary routes.
+//! The socket: a WebSocket that carries one client's concurrent requests, and pushes events to its subscriptions.
 //!
 //! Everything runs on the task of the connection. Each time that task is woken, it reads the messages that have arrived,
 //! polls the requests that can go on, and writes all finished responses at once. So a message costs no task and no timer.
@@ -13,6 +13,7 @@
 mod deadlines;
 mod frames;
 pub(crate) mod message;
+mod native;
 mod requests;
 mod wire;
 
@@ -23,26 +24,33 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use axum::http::StatusCode;
+use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tidings_actors::cluster::BoxFuture;
 use tidings_admin::Admin;
-use tidings_api::error_codes;
+use tidings_api::{FrameOp, error_codes};
 use tidings_core::error::PublishError;
 use tidings_http::connections::Connection;
 use tidings_http::limits::{BODY_TIMEOUT, IDLE_TIMEOUT, LINGER_TIMEOUT, REVOKED_GRACE};
 use tidings_http::responder::{Client, Responder, Stop, Upgraded};
-use tidings_node::http_consumers::{Notice, Notifier};
+use tidings_node::http_consumers::{GrantGuard, Notice, Notifier, Pulse};
+use tidings_types::name::GroupName;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_websockets::{CloseCode, Error, Message};
 
 use self::deadlines::{Action, Deadline, Times};
-use self::message::{ClientMessage, RequestHead, RequestId, encode_notice, encode_response};
-use self::requests::{Answer, Executor, Grant, RequestKind, request_body};
+use self::message::{
+    ClientMessage, GenericHead, Head, NativeHead, RequestId, encode_notice, encode_push,
+    encode_response,
+};
+use self::native::{NativeFrame, Operations, Output};
+use self::requests::{Answer, Executor, RequestKind, request_body};
 use self::wire::{Received, Wire};
 use crate::api::Api;
+use crate::api::leases::{EncodedGrant, Feed};
 use crate::api::socket::Handshake;
 use crate::body::HeldMemory;
 use crate::caller::{Caller, invalid_secret};
@@ -73,17 +81,20 @@ pub(crate) async fn serve(
     let _counted = Counted::new(api.admin());
     let executor = Executor::new(responder, client, &headers);
     let (notifier, notices) = Notifier::channel();
+    let operations = Operations { api, caller: &caller, headers: &headers, notifier };
     let mut socket = Socket {
         api,
         caller: &caller,
         connection: client.connection,
         executor: &executor,
+        operations: &operations,
         wire: Wire::new(stream, api, &caller),
         open: HashMap::new(),
         work: FuturesUnordered::new(),
         n_running: 0,
         is_busy: false,
-        notifier,
+        heartbeats: Vec::new(),
+        paused: Vec::new(),
         notices,
         has_told_of_drain: false,
         closing: None,
@@ -102,6 +113,7 @@ struct Socket<'a> {
     caller: &'a Caller,
     connection: &'a Connection,
     executor: &'a Executor<'a>,
+    operations: &'a Operations<'a>,
     wire: Wire<'a>,
     /// The requests whose client waits for a response.
     open: HashMap<RequestId, OpenRequest>,
@@ -111,7 +123,9 @@ struct Socket<'a> {
     n_running: usize,
     /// Whether the connection counts as busy, and so cannot be evicted.
     is_busy: bool,
-    notifier: Notifier,
+    heartbeats: Vec<Heartbeat>,
+    /// The subscriptions that lease nothing until the client has read the queued messages.
+    paused: Vec<Subscriber>,
     notices: mpsc::Receiver<Notice>,
     has_told_of_drain: bool,
     closing: Option<Closing>,
@@ -131,6 +145,35 @@ struct OpenRequest {
     _cancel: oneshot::Sender<()>,
 }
 
+/// A received request, without its head.
+struct Incoming {
+    reply_to: ReplyTo,
+    body: Bytes,
+    n_message_bytes: usize,
+    /// A large message's memory, or why it got none.
+    memory: Result<Option<HeldMemory>, Problem>,
+}
+
+/// The part of an open request that its running work holds.
+struct Admission {
+    id: RequestId,
+    cancelled: oneshot::Receiver<()>,
+    _memory: Option<HeldMemory>,
+}
+
+/// An open subscription.
+struct Subscriber {
+    admission: Admission,
+    feed: Box<Feed>,
+}
+
+/// Keeps a subscription alive while its service reports on this socket.
+struct Heartbeat {
+    id: RequestId,
+    service: GroupName,
+    pulse: Pulse,
+}
+
 /// How the response to a request is sent.
 #[derive(Clone, Copy)]
 struct ReplyTo {
@@ -141,13 +184,10 @@ struct ReplyTo {
 
 /// The result of a part of the [work](Socket::work).
 enum Event {
-    Answered {
-        id: RequestId,
-        kind: RequestKind,
-        answer: Answer,
-    },
-    /// A request was cancelled, or a lease was given back.
-    Finished,
+    Answered { id: RequestId, answer: Answer },
+    Subscribed(Subscriber),
+    Granted { subscriber: Subscriber, body: Vec<u8>, guard: GrantGuard },
+    Cancelled,
     Draining,
     Stopping,
     Revoked(Problem),
@@ -209,6 +249,11 @@ impl<'a> Socket<'a> {
         self.work.push(Box::pin(work));
     }
 
+    fn start_request(&mut self, work: impl Future<Output = Event> + Send + 'a) {
+        self.n_running += 1;
+        self.start(work);
+    }
+
     /// Does all that can be done without waiting.
     ///
     /// # Errors
@@ -217,6 +262,11 @@ impl<'a> Socket<'a> {
         // A blocked write comes first, because the requests could use up the task's budget of operations in each turn.
         self.flush(ctx)?;
         let is_exhausted = self.read(ctx)?;
+        while !self.wire.is_congested()
+            && let Some(subscriber) = self.paused.pop()
+        {
+            self.await_grant(subscriber);
+        }
         while let Poll::Ready(Some(event)) = self.work.poll_next_unpin(ctx) {
             self.handle(event)?;
         }
@@ -227,7 +277,7 @@ impl<'a> Socket<'a> {
         while !self.wire.is_congested()
             && let Poll::Ready(Some(notice)) = self.notices.poll_recv(ctx)
         {
-            self.send(Message::text(encode_notice(&notice)));
+            self.send(Message::text(encode_notice(notice)));
         }
         self.keep_deadlines(ctx)?;
         let was_congested = self.wire.is_congested();
@@ -238,7 +288,7 @@ impl<'a> Socket<'a> {
         {
             return Err(closing.end.clone());
         }
-        // Messages or notices may be left, for which nothing else wakes the task. A blocked write does.
+        // Messages, notices or paused subscriptions may be left, for which nothing else wakes the task. A blocked write does.
         if (!is_exhausted || was_congested) && !self.wire.is_congested() {
             ctx.waker().wake_by_ref();
         }
@@ -277,81 +327,121 @@ impl<'a> Socket<'a> {
         let parsed = ClientMessage::parse(message.as_payload());
         match parsed.map_err(|error| End::closed(CloseCode::POLICY_VIOLATION, error))? {
             ClientMessage::Cancel(id) => drop(self.open.remove(&id)),
-            ClientMessage::Request { head, body } => {
-                let id = head.id;
+            ClientMessage::Request { id, is_lazy, head, body } => {
                 if self.open.contains_key(&id) {
                     let reason = format!("the id {id} belongs to an open request");
                     return Err(End::closed(CloseCode::POLICY_VIOLATION, reason));
                 }
-                let reply_to = ReplyTo { id, is_text: message.is_text(), is_lazy: head.is_lazy };
-                let n_message_bytes = message.as_payload().len();
-                self.begin(reply_to, head, body, n_message_bytes, memory)?;
+                let incoming = Incoming {
+                    reply_to: ReplyTo { id, is_text: message.is_text(), is_lazy },
+                    // A copy, because a slice would keep the whole read buffer for as long as the request waits.
+                    body: Bytes::copy_from_slice(body),
+                    n_message_bytes: message.as_payload().len(),
+                    memory,
+                };
+                match head {
+                    Head::Native(head) => self.begin_native(head, incoming)?,
+                    Head::Generic(head) => self.begin_generic(head, incoming)?,
+                }
             }
         }
         Ok(())
     }
 
-    /// Begins a request, or refuses it. `body_memory` is the memory of a large message, or why it has got none.
-    fn begin(
-        &mut self,
-        reply_to: ReplyTo,
-        head: RequestHead,
-        body: &[u8],
-        n_message_bytes: usize,
-        body_memory: Result<Option<HeldMemory>, Problem>,
-    ) -> Result<(), End> {
-        let mut request = match head.into_request(self.executor.headers) {
+    fn begin_native(&mut self, head: NativeHead, incoming: Incoming) -> Result<(), End> {
+        if head.op == FrameOp::Report {
+            for heartbeat in self.heartbeats.iter().filter(|it| it.service.as_str() == head.name) {
+                heartbeat.pulse.beat();
+            }
+        }
+        let kind = if head.op == FrameOp::Subscribe {
+            RequestKind::Subscription
+        } else {
+            RequestKind::Change
+        };
+        let Some(mut admission) = self.admit(&incoming, head.route().pattern(), kind)? else {
+            return Ok(());
+        };
+        let frame =
+            NativeFrame { head, body: incoming.body, memory: incoming.memory.unwrap_or_default() };
+        let operations = self.operations;
+        self.start_request(async move {
+            let output = tokio::select! {
+                biased;
+                output = operations.run(frame) => output,
+                () = admission.cancelled() => return Event::Cancelled,
+            };
+            match output {
+                Output::Answer(answer) => Event::Answered { id: admission.id, answer },
+                Output::Subscribed(feed) => Event::Subscribed(Subscriber { admission, feed }),
+            }
+        });
+        Ok(())
+    }
+
+    fn begin_generic(&mut self, head: GenericHead, incoming: Incoming) -> Result<(), End> {
+        let request = match head.into_request(self.executor.headers) {
             Ok(request) => request,
             Err(problem) => {
-                self.refuse(reply_to, NONE, &problem);
+                self.refuse(incoming.reply_to, NONE, &problem);
                 return Ok(());
             }
         };
         let matched = Matched::of(request.method(), request.uri().path());
-        let body_memory = match body_memory {
-            Ok(memory) => memory,
+        let kind = match RequestKind::of(matched) {
+            Ok(kind) => kind,
             Err(problem) => {
-                self.refuse(reply_to, matched.pattern, &problem);
+                self.refuse(incoming.reply_to, matched.pattern, &problem);
                 return Ok(());
             }
         };
-        let n_uncounted = n_message_bytes - body_memory.as_ref().map_or(0, |_| body.len());
-        let admitted =
-            RequestKind::of(matched).and_then(|kind| Ok((kind, self.admit(n_uncounted)?)));
-        let (kind, memory) = match admitted {
-            Ok(admitted) => admitted,
+        let Some(mut admission) = self.admit(&incoming, matched.pattern, kind)? else {
+            return Ok(());
+        };
+        let request =
+            request.map(|()| request_body(incoming.body, incoming.memory.unwrap_or_default()));
+        let executor = self.executor;
+        self.start_request(async move {
+            tokio::select! {
+                biased;
+                answer = executor.answer(request, kind) => Event::Answered { id: admission.id, answer },
+                () = admission.cancelled() => Event::Cancelled,
+            }
+        });
+        Ok(())
+    }
+
+    /// Opens a request, or rejects it and returns `None`.
+    fn admit(
+        &mut self,
+        incoming: &Incoming,
+        pattern: &'static str,
+        kind: RequestKind,
+    ) -> Result<Option<Admission>, End> {
+        let reply_to = incoming.reply_to;
+        let reserved = match &incoming.memory {
+            Ok(Some(_)) => self.reserve(incoming.n_message_bytes - incoming.body.len()),
+            Ok(None) => self.reserve(incoming.n_message_bytes),
+            Err(problem) => Err(problem.clone()),
+        };
+        let memory = match reserved {
+            Ok(memory) => memory,
             Err(problem) => {
-                self.refuse(reply_to, matched.pattern, &problem);
-                return Ok(());
+                self.refuse(reply_to, pattern, &problem);
+                return Ok(None);
             }
         };
         if !self.is_busy && !self.connection.resume() {
             return Err(End::evicted());
         }
         self.is_busy = true;
-        if kind == RequestKind::Lease {
-            request.extensions_mut().insert(self.notifier.clone());
-        }
-        let request = request.map(|()| request_body(body, body_memory));
-        let id = reply_to.id;
         let (cancel, cancelled) = oneshot::channel();
-        self.open.insert(id, OpenRequest { reply_to, kind, _cancel: cancel });
-        let executor = self.executor;
-        self.n_running += 1;
-        self.start(async move {
-            let _memory = memory;
-            // The answer comes first, so that a lease that was granted already is seen, and given back.
-            tokio::select! {
-                biased;
-                answer = executor.answer(request, kind) => Event::Answered { id, kind, answer },
-                _ = cancelled => Event::Finished,
-            }
-        });
-        Ok(())
+        self.open.insert(reply_to.id, OpenRequest { reply_to, kind, _cancel: cancel });
+        Ok(Some(Admission { id: reply_to.id, cancelled, _memory: memory }))
     }
 
     /// Checks that the socket can take another request, and takes the memory for `n_bytes` of its message.
-    fn admit(&self, n_bytes: usize) -> Result<Option<HeldMemory>, Problem> {
+    fn reserve(&self, n_bytes: usize) -> Result<Option<HeldMemory>, Problem> {
         if let Some(closing) = &self.closing {
             return Err(closing.refusal.clone());
         }
@@ -359,7 +449,7 @@ impl<'a> Socket<'a> {
             let detail = format!("the socket already has {SOCKET_REQUESTS_MAX} open requests");
             return Err(Problem::new(error_codes::TOO_MANY_REQUESTS, detail));
         }
-        if self.n_running < SOCKET_UNCOUNTED_REQUESTS {
+        if self.n_running + self.paused.len() < SOCKET_UNCOUNTED_REQUESTS {
             return Ok(None);
         }
         let mut memory = self.api.memory_of(self.caller);
@@ -374,27 +464,26 @@ impl<'a> Socket<'a> {
     }
 
     fn handle(&mut self, event: Event) -> Result<(), End> {
+        self.n_running -= usize::from(event.is_from_request());
         match event {
-            Event::Answered { id, kind, answer } => {
-                self.n_running -= 1;
-                self.answered(id, kind, &answer);
-            }
-            Event::Finished => self.n_running -= 1,
+            Event::Answered { id, answer } => self.answered(id, &answer),
+            Event::Subscribed(subscriber) => self.subscribed(subscriber),
+            Event::Granted { subscriber, body, guard } => self.push(subscriber, &body, guard),
+            Event::Cancelled => {}
             Event::Draining => self.tell_of_drain(),
             Event::Stopping => {
                 self.tell_of_drain();
+                let refusal = PublishError::Stopping.into();
+                self.reject_open(&refusal, |kind| kind == RequestKind::Subscription);
                 self.closing.get_or_insert_with(|| Closing {
-                    refusal: PublishError::Stopping.into(),
+                    refusal,
                     end: End::closed(CloseCode::GOING_AWAY, "the node stops"),
                     deadline: None,
                 });
             }
             Event::Revoked(refusal) => {
                 // The refusal says that nothing was done, so a running change gets its own response or none.
-                let harmless = self.open.extract_if(|_, it| it.kind != RequestKind::Change);
-                for request in harmless.map(|(_, it)| it).collect::<Vec<_>>() {
-                    self.respond(request.reply_to, &Answer::from(&refusal));
-                }
+                self.reject_open(&refusal, |kind| kind != RequestKind::Change);
                 let end = End::closed(CloseCode::POLICY_VIOLATION, refusal.detail());
                 let deadline = Some(Instant::now() + REVOKED_GRACE);
                 self.closing = Some(Closing { refusal, end, deadline });
@@ -406,45 +495,85 @@ impl<'a> Socket<'a> {
 
     fn tell_of_drain(&mut self) {
         if !std::mem::replace(&mut self.has_told_of_drain, true) {
-            self.notifier.send(Notice::Draining);
+            self.operations.notifier.send(Notice::Draining);
         }
     }
 
-    fn answered(&mut self, id: RequestId, kind: RequestKind, answer: &Answer) {
-        let mut is_sent = false;
-        if let Some(OpenRequest { reply_to, .. }) = self.open.remove(&id) {
-            match self.wire.make_room(answer.body.len()) {
-                Ok(()) => {
-                    self.respond(reply_to, answer);
-                    is_sent = true;
-                }
-                Err(refusal) if kind == RequestKind::Change => {
-                    let detail = format!("no capacity for the response: {}", refusal.detail());
-                    let problem = Problem::new(error_codes::NO_ANSWER, detail);
-                    self.respond(reply_to, &Answer::from(&problem));
-                }
-                Err(refusal) => self.respond(reply_to, &Answer::from(&refusal)),
-            }
+    /// Ends the open requests of some kinds with an error.
+    fn reject_open(&mut self, problem: &Problem, is_rejected: fn(RequestKind) -> bool) {
+        let rejected: Vec<_> = self.open.extract_if(|_, it| is_rejected(it.kind)).collect();
+        for (_, request) in rejected {
+            self.respond(request.reply_to, &Answer::from(problem));
         }
-        if kind != RequestKind::Lease {
+    }
+
+    fn subscribed(&mut self, subscriber: Subscriber) {
+        let Subscriber { admission: Admission { id, .. }, ref feed } = subscriber;
+        self.heartbeats.retain(|it| it.id != id && self.open.contains_key(&it.id));
+        self.heartbeats.push(Heartbeat {
+            id,
+            service: feed.service().clone(),
+            pulse: feed.pulse(),
+        });
+        self.await_grant(subscriber);
+    }
+
+    /// Waits for a subscription's next grant, or pauses the subscription while the socket is congested.
+    fn await_grant(&mut self, mut subscriber: Subscriber) {
+        if self.wire.is_congested() {
+            self.paused.push(subscriber);
             return;
         }
-        if is_sent {
-            self.wire.mark_grant(answer.body.len());
-        } else if let Some(grant) = Grant::parse(&answer.body) {
-            let executor = self.executor;
-            self.n_running += 1;
-            self.start(async move {
-                executor.give_back(grant).await;
-                Event::Finished
-            });
+        let operations = self.operations;
+        self.start_request(async move {
+            let next = tokio::select! {
+                biased;
+                () = subscriber.admission.cancelled() => return Event::Cancelled,
+                next = subscriber.feed.next(operations.api) => next,
+            };
+            let answer = match next {
+                Ok(Some(EncodedGrant { content, guard })) => {
+                    let body = Answer::of(content).await.body;
+                    return Event::Granted { subscriber, body, guard };
+                }
+                Ok(None) => Answer { status: StatusCode::OK, body: b"{}".into() },
+                Err(problem) => operations.failure(problem).await,
+            };
+            Event::Answered { id: subscriber.admission.id, answer }
+        });
+    }
+
+    fn push(&mut self, subscriber: Subscriber, body: &[u8], guard: GrantGuard) {
+        let id = subscriber.admission.id;
+        let Some(&OpenRequest { reply_to, .. }) = self.open.get(&id) else { return };
+        if let Err(problem) = self.wire.make_room(body.len()) {
+            self.answered(id, &Answer::from(&problem));
+            return;
+        }
+        self.send(reply_to.message(encode_push(id, body)));
+        self.wire.guard_grant(guard);
+        self.await_grant(subscriber);
+    }
+
+    fn answered(&mut self, id: RequestId, answer: &Answer) {
+        let Some(OpenRequest { reply_to, kind, .. }) = self.open.remove(&id) else { return };
+        match self.wire.make_room(answer.body.len()) {
+            Ok(()) => self.respond(reply_to, answer),
+            Err(refusal) if kind == RequestKind::Change => {
+                let detail = format!("no capacity for the response: {}", refusal.detail());
+                let problem = Problem::new(error_codes::NO_ANSWER, detail);
+                self.respond(reply_to, &Answer::from(&problem));
+            }
+            Err(refusal) => self.respond(reply_to, &Answer::from(&refusal)),
         }
     }
 
     fn respond(&mut self, reply_to: ReplyTo, answer: &Answer) {
-        let bytes = encode_response(reply_to.id, answer.status, &answer.body);
-        let message = if reply_to.is_text { Message::text(bytes) } else { Message::binary(bytes) };
-        self.wire.queue(message);
+        self.wire.queue(reply_to.message(encode_response(
+            reply_to.id,
+            answer.status,
+            &answer.body,
+        )));
         if reply_to.is_lazy && answer.status.is_success() && !self.wire.is_congested() {
             self.lazy_until.get_or_insert_with(|| Instant::now() + SOCKET_LAZY_WAIT);
         } else {
@@ -518,46 +647,55 @@ impl<'a> Socket<'a> {
         tracing::debug!(?end, "socket closes");
         let is_clean = matches!(end, End::ClosedByClient);
         self.open.retain(|_, request| is_clean && request.kind == RequestKind::Change);
-        let Self { wire, open, mut work, mut n_running, executor, .. } = self;
+        // The client ignores further pushes, unless the node closes in an orderly way.
+        if !matches!(end, End::Closed { .. }) {
+            self.wire.release_grants();
+        }
+        self.paused.clear();
+        let Self { wire, open, mut work, mut n_running, .. } = self;
         let ending_requests = async {
-            let mut grants = Vec::new();
             while n_running > 0 {
-                match work.next().await.expect("a request is running") {
-                    Event::Answered { kind: RequestKind::Lease, answer, .. } => {
-                        grants.extend(Grant::parse(&answer.body));
-                    }
-                    Event::Answered { .. } | Event::Finished => {}
-                    _ => continue,
-                }
-                n_running -= 1;
+                let event = work.next().await.expect("a request is running");
+                n_running -= usize::from(event.is_from_request());
             }
             drop(open);
-            join_all(grants.into_iter().map(|grant| executor.give_back(grant))).await;
         };
-        let ending_connection = async {
-            let grants = disconnect(wire, end).await;
-            join_all(grants.into_iter().map(|grant| executor.give_back(grant))).await;
-        };
-        tokio::join!(ending_requests, ending_connection);
+        tokio::join!(ending_requests, disconnect(wire, end));
     }
 }
 
-/// Writes what can still be written, and closes the connection. Returns the grants that the client has not got.
-async fn disconnect(mut wire: Wire<'_>, end: End) -> Vec<Grant> {
-    let unwritten = |wire: &Wire<'_>| wire.unwritten_grants().filter_map(Grant::parse).collect();
+/// Writes what can still be written, and closes the connection.
+async fn disconnect(mut wire: Wire<'_>, end: End) {
     match end {
-        End::Broken => unwritten(&wire),
-        End::ClosedByClient => {
-            let grants = unwritten(&wire);
-            wire.shut_down(BRIEF_LINGER).await;
-            grants
-        }
+        End::Broken => {}
+        End::ClosedByClient => wire.shut_down(BRIEF_LINGER).await,
         End::Closed { code, reason } => {
             wire.queue(Message::close(Some(code), &reason));
             let is_awaited = code == CloseCode::GOING_AWAY;
             wire.shut_down(if is_awaited { BRIEF_LINGER } else { LINGER_TIMEOUT }).await;
-            unwritten(&wire)
         }
+    }
+}
+
+impl Admission {
+    /// Resolves when the request is no longer open.
+    async fn cancelled(&mut self) {
+        let _ = (&mut self.cancelled).await;
+    }
+}
+
+impl ReplyTo {
+    fn message(self, bytes: Vec<u8>) -> Message {
+        if self.is_text { Message::text(bytes) } else { Message::binary(bytes) }
+    }
+}
+
+impl Event {
+    const fn is_from_request(&self) -> bool {
+        matches!(
+            self,
+            Self::Answered { .. } | Self::Subscribed(_) | Self::Granted { .. } | Self::Cancelled
+        )
     }
 }
 

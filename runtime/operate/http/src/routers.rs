@@ -66,13 +66,16 @@ pub async fn answer_guarded<F: Future<Output = Response>>(
     let may_have_stored = request.method() == Method::POST;
     match unless_panic(trace_parent(&request).around(pin!(answer(request)))).await {
         Some(response) => response,
-        None if may_have_stored => {
-            let detail = "node panicked on this request; it may have been carried out";
-            ErrorResponse::new(error_codes::NO_ANSWER, detail).into_response()
-        }
+        None if may_have_stored => panicked_change().into_response(),
         None => ErrorResponse::new(error_codes::DEFECT, "panic while handling the request")
             .into_response(),
     }
+}
+
+/// The error for a request that panicked, and may have changed something.
+pub fn panicked_change() -> ErrorResponse {
+    let detail = "node panicked on this request; it may have been carried out";
+    ErrorResponse::new(error_codes::NO_ANSWER, detail)
 }
 
 /// Whether a path is closed to users' routes.
@@ -101,7 +104,7 @@ pub fn check_permit(path: &str, client: Client<'_>) -> Result<(), ErrorResponse>
 }
 
 /// Awaits a future, and returns `None` if it panics. It is not polled again, so its inconsistent state is never seen.
-async fn unless_panic<T>(future: impl Future<Output = T>) -> Option<T> {
+pub async fn unless_panic<T>(future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     std::future::poll_fn(|ctx| {
         let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(ctx)));

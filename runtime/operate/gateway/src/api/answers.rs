@@ -1,6 +1,7 @@
 //! The answers of asks: `GET /v1/services/{service}/asks/{ask}/answers`, and the first pages that come with a lease.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use tidings_api::error_codes;
 use tidings_api::routes::ReadAnswers;
@@ -52,7 +53,7 @@ impl FirstPages {
         node: &NodeHandle,
         caller: &Caller,
         group: &GroupName,
-        events: &[LeasedEvent],
+        events: &[Arc<LeasedEvent>],
     ) -> Self {
         let queries =
             events.iter().enumerate().filter_map(|(idx, it)| Some((idx, first_query(it)?)));

@@ -1,23 +1,25 @@
-//! Consumers in any language ask for events and stop: `POST /v1/services/{service}/lease` and `POST /v1/clients/{client}`.
+//! Consumers in any language lease events, subscribe to them on a socket, and announce that they stop.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::pin::pin;
 
+use axum::http::HeaderMap;
 use axum::http::header::USER_AGENT;
 use serde_json::value::RawValue;
 use tidings_actors::service::asks::wants_reply;
 use tidings_actors::time::beat;
 use tidings_api::routes::{self, StopClient};
 use tidings_api::{
-    AnswerPage, CrashRequest, Empty, EventInfo, GivenUpInfo, LeaseInfo, LeaseRequest,
-    LeasedEventInfo, LeasedStateInfo, revision_text,
+    AnswerPage, Empty, EventInfo, GivenUpInfo, LeaseInfo, LeaseRequest, LeasedEventInfo,
+    LeasedStateInfo, revision_text,
 };
+use tidings_node::credentials::quotas::Reservation;
 use tidings_node::http_consumers::{
-    Consumer, Grant, Hosting, LeaseError, LeaseTerms, LeasedEvent, Notifier,
+    Consumer, Grant, GrantGuard, Hosting, LeaseCall, LeaseError, LeasedEvent, Notifier, Pulse,
+    Subscription, Token,
 };
-use tidings_types::hand_over::Resumption;
 use tidings_types::layout::reply::ticket_of;
 use tidings_types::layout::row::Row;
+use tidings_types::name::GroupName;
 use tidings_types::offset::TopicOffset;
 use tidings_types::quota::Quota;
 use tidings_types::seam::millis;
@@ -25,78 +27,59 @@ use tidings_types::workflow::is_cancellation;
 
 use crate::api::answers::FirstPages;
 use crate::api::open_runs::OpenRuns;
-use crate::api::{Api, ApiResult, Call, cleared, ok, ok_cleared};
-use crate::caller::{Action, Caller};
-use crate::consumer::{client_id, wrong};
+use crate::api::service_call::ServiceCall;
+use crate::api::{Api, ApiResult, Call, Content, cleared, ok, ok_cleared};
+use crate::consumer::{client_id, consumer, lease_call, wrong};
+use crate::event_request::json_problem;
 use crate::forward::Forwardable;
-use crate::lease_requests::{CheckedRequest, RawRequest, request_number};
 use crate::limits::{
-    BODIES_BYTES_MAX, COMMAND_BYTES_MAX, CREDENTIAL_CHECK_INTERVAL, FORWARDED_WAIT_MS, WORKER_BYTES,
+    BODIES_BYTES_MAX, CREDENTIAL_CHECK_INTERVAL, FORWARDED_WAIT_MS, LEASE_REQUEST_BYTES_MAX,
+    WORKER_BYTES,
 };
-use crate::params::{demand_json, group};
 use crate::problem::Problem;
 
+/// A subscription, whose grants a socket pushes to its client.
+pub(crate) struct Feed {
+    request: CheckedRequest,
+    subscription: Subscription,
+}
+
+/// A lease response. Its events are released unless the guard is kept.
+pub(crate) struct EncodedGrant {
+    pub(crate) content: Content,
+    pub(crate) guard: GrantGuard,
+}
+
+/// A valid lease request.
+struct CheckedRequest {
+    call: ServiceCall,
+    consumer: Consumer,
+    lease: LeaseCall,
+    /// The part of the caller's memory quota that its workers use.
+    _workers: Option<Reservation>,
+}
+
 pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<LeaseInfo> {
-    let name = group(call.path.service)?;
-    let caller = call.request.caller();
-    let clearance = call.request.identity().clear_group(&name)?;
-    let user_agent = call.request.http.headers().get(USER_AGENT);
-    let user_agent = user_agent.and_then(|it| it.to_str().ok()).unwrap_or_default().to_owned();
+    let user_agent = user_agent(call.request.http.headers()).to_owned();
     let forwardable = Forwardable::of(&call.request.http);
-    let notifier = call.request.http.extensions().get::<Notifier>().cloned();
-    let number = request_number(call.request.http.headers())?;
-    demand_json(call.request.http.headers())?;
-    // The request keeps its body while it waits, so that its memory still counts.
-    let memory = api.read_body(&caller, call.request.http.into_body(), COMMAND_BYTES_MAX).await?;
-    let credential = caller.credential().cloned();
-    let raw = RawRequest { group: name, credential, user_agent, body: memory.bytes.clone() };
-    let checked = check_request(&api, &caller, raw).await?;
-    let &CheckedRequest { ref body, ref consumer, mut terms } = &*checked;
-    // Clients without an id share an instance, and would end the leases of each other.
-    if number.is_some() && consumer.client.id.is_none() {
-        return Err(wrong("a request with a number needs client.id"));
-    }
-    terms.number = number;
-    let cancelled = api.leases().check_held(consumer, &body.held, &body.released).await;
-    if !cancelled.is_empty() {
-        terms.wait = Duration::ZERO;
-    }
-    let hosting = if forwardable.is_some() { Hosting::AnyNode } else { Hosting::ThisNode };
-    let crash = body.crash.as_ref();
-    let notifier = notifier.as_ref();
-    let mut granted = wait(&api, &caller, consumer, crash, terms, hosting, notifier).await?;
-    if let (Err(LeaseError::HostedBy(hosts)), Some(request)) = (&granted, forwardable) {
-        let wait_ms = Some(millis(terms.wait).min(FORWARDED_WAIT_MS));
-        let body = LeaseRequest { wait_ms, ..body.clone() };
+    let call =
+        ServiceCall::read(&api, call.path.service, call.request, LEASE_REQUEST_BYTES_MAX).await?;
+    let clearance = call.clearance()?;
+    let request = CheckedRequest::new(&api, call, &user_agent).await?;
+    let mut granted = request.wait(&api, request.call.hosting).await?;
+    if let (Err(LeaseError::HostedBy(hosts)), Some(forwardable)) = (&granted, forwardable) {
+        let mut body: LeaseRequest = request.call.parse(&api).await?;
+        body.wait_ms = Some(millis(request.lease.terms.wait).min(FORWARDED_WAIT_MS));
         for &host in hosts {
-            if let Some(response) = request.send(api.handle(), host, &body).await {
+            if let Some(response) = forwardable.send(api.handle(), host, &body).await {
                 return cleared(clearance, response);
             }
         }
-        granted = wait(&api, &caller, consumer, crash, terms, Hosting::ThisNode, notifier).await?;
+        granted = request.wait(&api, Hosting::ThisNode).await?;
     }
-    let Grant { instance, is_catching_up, lease, guard } = granted?;
-    let events = lease.as_ref().map(|lease| lease.events.as_slice()).unwrap_or_default();
-    let mut pages = FirstPages::read(api.handle(), &caller, &consumer.group, events).await;
-    let mut runs = OpenRuns::read(api.handle(), &caller, &consumer.group, events).await;
-    let cell = api.handle().cell_number();
-    let events = events.iter().enumerate();
-    let info = LeaseInfo {
-        instance: instance.to_string(),
-        service: consumer.group.to_string(),
-        now_ms: api.handle().wall_ms(),
-        is_catching_up,
-        lease: lease.as_ref().map(|lease| lease.id.to_string()),
-        expires_in_ms: lease.as_ref().map(|_| millis(terms.duration)),
-        events: events
-            .map(|(idx, event)| describe(event, consumer, cell, pages.take(idx), runs.take(idx)))
-            .collect(),
-        cancelled,
-    };
-    // The type in the route table cannot borrow.
-    let response = ok_cleared(clearance, &info)?;
+    let EncodedGrant { content, guard } = request.encode(&api, granted?).await?;
     guard.keep();
-    cleared(clearance, response)
+    cleared(clearance, content)
 }
 
 pub(crate) async fn stop_client(api: Api, call: Call<StopClient>) -> ApiResult<Empty> {
@@ -113,57 +96,134 @@ pub(crate) async fn stop_client(api: Api, call: Call<StopClient>) -> ApiResult<E
     ok(&Empty {})
 }
 
-/// Parses and checks a request for a lease, unless this node remembers it.
-async fn check_request(
-    api: &Api,
-    caller: &Caller,
-    raw: RawRequest,
-) -> Result<Arc<CheckedRequest>, Problem> {
-    if let Some(checked) = api.lease_requests().get(&raw) {
-        return Ok(checked);
+impl Feed {
+    /// Subscribes at this node. `headers` are those of the socket's upgrade.
+    pub(crate) async fn subscribe(
+        api: &Api,
+        call: ServiceCall,
+        headers: &HeaderMap,
+        notifier: Notifier,
+    ) -> Result<Self, Problem> {
+        let request = CheckedRequest::new(api, call, user_agent(headers)).await?;
+        if request.lease.holding.is_none() {
+            return Err(wrong("a subscription needs client.id, plan.workers and sequence"));
+        }
+        let subscription = {
+            let subscribing =
+                pin!(api.leases().subscribe(&request.consumer, &request.lease, notifier));
+            request.while_allowed(api, subscribing).await??
+        };
+        Ok(Self { request, subscription })
     }
-    let checked = caller.parse(api.handle(), raw.body.len(), || raw.check()).await?;
-    api.lease_requests().insert(raw, Arc::clone(&checked));
-    Ok(checked)
+
+    /// The service as the client names it.
+    pub(crate) const fn service(&self) -> &GroupName {
+        &self.request.call.service
+    }
+
+    pub(crate) fn pulse(&self) -> Pulse {
+        self.subscription.pulse()
+    }
+
+    /// Waits for the next grant. Returns `None` when the client must subscribe again.
+    pub(crate) async fn next(&mut self, api: &Api) -> Result<Option<EncodedGrant>, Problem> {
+        let next = self.request.while_allowed(api, pin!(self.subscription.next())).await??;
+        let Some(grant) = next else { return Ok(None) };
+        self.request.encode(api, grant).await.map(Some)
+    }
 }
 
-/// Waits for a lease, unless the caller loses its permission meanwhile.
-async fn wait(
-    api: &Api,
-    caller: &Caller,
-    consumer: &Consumer,
-    crash: Option<&CrashRequest>,
-    terms: LeaseTerms,
-    hosting: Hosting,
-    notifier: Option<&Notifier>,
-) -> Result<Result<Grant, LeaseError>, Problem> {
-    let check = || caller.check(api.handle(), Action::Consume(consumer.group.clone(), Vec::new()));
-    let reserve =
-        |name| api.handle().quotas().reservation(name, Quota::RequestBytes, BODIES_BYTES_MAX);
-    let mut memory = caller.credential().map(reserve);
-    if let Some(memory) = &mut memory {
-        memory.grow(WORKER_BYTES * consumer.plan.workers.unwrap_or(terms.n_events_max))?;
-    }
-    let refusal = async {
-        let mut credentials = api.handle().watch_credentials();
-        loop {
-            tokio::select! {
-                Ok(()) = credentials.changed() => {}
-                () = beat::wait(api.handle().now(), CREDENTIAL_CHECK_INTERVAL) => {}
-            }
-            if let Err(problem) = check().await {
-                return problem;
-            }
+impl CheckedRequest {
+    async fn new(api: &Api, call: ServiceCall, user_agent: &str) -> Result<Self, Problem> {
+        let ServiceCall { service, caller, body, .. } = &call;
+        let parser = || {
+            let body = serde_json::from_slice(&body.bytes).map_err(|error| json_problem(&error))?;
+            let consumer =
+                consumer(service.clone(), &body, caller.credential().cloned(), user_agent)?;
+            Ok((consumer, lease_call(&body, caller.secret())?))
+        };
+        let (consumer, lease) = caller.parse(api.handle(), body.bytes.len(), parser).await?;
+        let reserve =
+            |name| api.handle().quotas().reservation(name, Quota::RequestBytes, BODIES_BYTES_MAX);
+        let mut workers = caller.credential().map(reserve);
+        if let Some(workers) = &mut workers {
+            workers
+                .grow(WORKER_BYTES * consumer.plan.workers.unwrap_or(lease.terms.n_events_max))?;
         }
-    };
-    let granted = tokio::select! {
-        biased;
-        granted = api.leases().lease(consumer, crash, terms, hosting, caller.secret(), notifier) => granted,
-        problem = refusal, if caller.secret().is_some() => return Err(problem),
-    };
-    // The credential or the topics of the group may have changed since the last check.
-    check().await?;
-    Ok(granted)
+        Ok(Self { call, consumer, lease, _workers: workers })
+    }
+
+    async fn wait(
+        &self,
+        api: &Api,
+        hosting: Hosting,
+    ) -> Result<Result<Grant, LeaseError>, Problem> {
+        self.while_allowed(api, pin!(api.leases().lease(&self.consumer, &self.lease, hosting)))
+            .await
+    }
+
+    /// Awaits `waiting`, unless the caller loses its permission meanwhile.
+    async fn while_allowed<T>(
+        &self,
+        api: &Api,
+        waiting: impl Future<Output = T>,
+    ) -> Result<T, Problem> {
+        let caller = &self.call.caller;
+        if caller.sent_secret().is_none() {
+            return Ok(waiting.await);
+        }
+        let node = api.handle();
+        let check = || caller.recheck_consumer(node, &self.consumer.group);
+        let refusal = async {
+            let mut credentials = node.watch_credentials();
+            loop {
+                tokio::select! {
+                    Ok(()) = credentials.changed() => {}
+                    () = beat::wait(node.now(), CREDENTIAL_CHECK_INTERVAL) => {}
+                }
+                if let Err(problem) = check().await {
+                    return problem;
+                }
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            result = waiting => result,
+            problem = refusal => return Err(problem),
+        };
+        // The credential or the group's topics may have changed since the last check.
+        check().await?;
+        Ok(result)
+    }
+
+    async fn encode(&self, api: &Api, grant: Grant) -> Result<EncodedGrant, Problem> {
+        let Self { call, consumer, lease, .. } = self;
+        let Grant { instance, is_catching_up, events, fenced, guard } = grant;
+        let node = api.handle();
+        let mut pages = FirstPages::read(node, &call.caller, &consumer.group, &events).await;
+        let mut runs = OpenRuns::read(node, &call.caller, &consumer.group, &events).await;
+        let cell = node.cell_number();
+        let info = LeaseInfo {
+            instance: instance.to_string(),
+            service: consumer.group.as_str().to_owned(),
+            now_ms: node.wall_ms(),
+            is_catching_up,
+            expires_in_ms: (!events.is_empty()).then(|| millis(lease.terms.duration)),
+            events: events
+                .iter()
+                .enumerate()
+                .map(|(idx, event)| {
+                    describe(event, consumer, cell, pages.take(idx), runs.take(idx))
+                })
+                .collect(),
+            fenced: fenced.iter().map(Token::to_string).collect(),
+        };
+        Ok(EncodedGrant { content: ok_cleared(call.clearance()?, &info)?.into_content(), guard })
+    }
+}
+
+fn user_agent(headers: &HeaderMap) -> &str {
+    headers.get(USER_AGENT).and_then(|it| it.to_str().ok()).unwrap_or_default()
 }
 
 fn describe<'a>(
@@ -192,11 +252,11 @@ fn describe<'a>(
     let position = TopicOffset::new(delivery.topic, delivery.offset);
     let ticket = ticket_of(&delivery.event, position, group.as_str(), cell).filter(|_| wants_reply);
     LeasedEventInfo {
+        token: event.token.to_string(),
         topic,
         attempt: delivery.attempt,
         fence: delivery.fence(),
         run: plan.workers.map(|_| worker.get()),
-        is_resumed: delivery.resumption == Some(Resumption::Continue),
         state: row.as_ref().zip(plan.state_version).map(state),
         given_up: delivery
             .given_up

@@ -1,6 +1,7 @@
 //! The open workflow runs that come with a lease. Each saves the client a request.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde_json::value::RawValue;
@@ -28,7 +29,7 @@ impl OpenRuns {
         node: &NodeHandle,
         caller: &Caller,
         group: &GroupName,
-        events: &[LeasedEvent],
+        events: &[Arc<LeasedEvent>],
     ) -> Self {
         let keys = events.iter().enumerate().filter_map(|(idx, it)| Some((idx, key_with_run(it)?)));
         let (indices, keys): (Vec<_>, Vec<_>) = keys.unzip();

@@ -1,4 +1,4 @@
-//! Publishes events: `POST /v1/topics/{topic}/events`.
+//! Publishes events: `POST /v1/topics/{topic}/events`, and the native frame `publish`.
 //!
 //! A batch is stored completely or not at all. A duplicate is not stored again, and gets the answer of
 //! its original.
@@ -8,12 +8,12 @@
 
 use std::time::Duration;
 
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use tidings_actors::publish::RawPublisher;
 use tidings_admin::error::FindError;
 use tidings_api::error_codes;
 use tidings_api::routes::Publish;
-use tidings_api::{EventResult, PublishedInfo, time_text};
+use tidings_api::{EventResult, PublishQuery, PublishedInfo, time_text};
 use tidings_core::error::PublishError;
 use tidings_core::stored::StoredEvent;
 use tidings_types::duplicate::DuplicateCheck;
@@ -28,10 +28,12 @@ use tokio::time::timeout;
 use crate::api::replies::ReplyWait;
 use crate::api::retries::{Arrival, Retry};
 use crate::api::{Api, ApiResult, Call, json};
+use crate::body::RequestBody;
 use crate::caller::Caller;
 use crate::event_check::{check_events, warnings};
 use crate::event_request::{
-    EventRequest, inherit_trace_context, name_publisher, read_cloud_events, read_lines, read_one,
+    EventRequest, TraceContext, inherit_trace_context, name_publisher, read_cloud_events,
+    read_lines, read_one,
 };
 use crate::limits::{ADMISSION_TIMEOUT, BODY_BYTES_MAX, REQUEST_ENCODED_BYTES_MAX};
 use crate::params::{PublishFormat, publish_content, topic};
@@ -51,71 +53,121 @@ fn scheduled_result(time_ms: u64, is_duplicate: bool) -> EventResult {
 }
 
 pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<PublishedInfo> {
-    let arrived_at = api.handle().earliest_arrival();
     let name = topic(call.path.topic)?;
-    let format = publish_content(call.request.http.headers())?;
-    let id = find_topic(&api, &name).await?;
     let (head, body) = call.request.http.into_parts();
     let caller = Caller::of(&head.extensions);
-    let mut retry = Retry::of(api.handle(), &head.headers, id)?;
-    let arrival = Arrival::new(arrived_at, retry.as_ref());
+    let options = PublishOptions {
+        format: publish_content(&head.headers)?,
+        query: call.query,
+        trace: TraceContext::of(&head.headers),
+    };
+    let publication = Publication::begin(&api, name, &head.headers).await?;
     let body = api.read_body(&caller, body, BODY_BYTES_MAX).await?;
-    let parser = || {
-        let mut events = match format {
-            PublishFormat::One => vec![read_one(&body.bytes)?],
-            PublishFormat::Lines => read_lines(&body.bytes)?,
-            PublishFormat::CloudEvent => read_cloud_events(&head.headers, &body.bytes, false)?,
-            PublishFormat::CloudEventBatch => read_cloud_events(&head.headers, &body.bytes, true)?,
+    publication.run(&api, &caller, options, body).await
+}
+
+/// The options that both a request and a native frame can have.
+#[derive(Debug)]
+pub(crate) struct PublishOptions {
+    pub(crate) format: PublishFormat,
+    pub(crate) query: PublishQuery,
+    pub(crate) trace: TraceContext,
+}
+
+/// An authorized publish to an existing topic.
+pub(crate) struct Publication<'a> {
+    name: TopicName,
+    id: TopicId,
+    /// The request's headers. A native frame has those of its socket.
+    headers: &'a HeaderMap,
+    retry: Option<Retry>,
+    arrival: Arrival,
+}
+
+impl<'a> Publication<'a> {
+    /// Call this before reading the body, because a slow body adds to the request's age.
+    pub(crate) async fn begin(
+        api: &Api,
+        name: TopicName,
+        headers: &'a HeaderMap,
+    ) -> Result<Self, Problem> {
+        let arrived_at = api.handle().earliest_arrival();
+        let id = match api.publisher().known_topic(&name) {
+            Some(id) => id,
+            None => Box::pin(find_new_topic(api, &name)).await?,
         };
-        inherit_trace_context(&mut events, &head.headers);
-        Ok(events)
-    };
-    let mut events = caller.parse(api.handle(), body.bytes.len(), parser).await?;
-    caller.check_emitters(api.handle(), &events).await?;
-    let is_one = matches!(format, PublishFormat::One | PublishFormat::CloudEvent);
-    let only = if is_one { events.first_mut() } else { None };
-    let wait = ReplyWait::prepare(&api, &caller, &name, call.query, only).await?;
-    // CloudEvents allows an empty batch.
-    if events.is_empty() {
-        let topic = name.into();
-        let count = Some(0);
-        return json(StatusCode::CREATED, &PublishedInfo { topic, count, ..Default::default() });
+        let retry = Retry::of(api.handle(), headers, id)?;
+        let arrival = Arrival::new(arrived_at, retry.as_ref());
+        Ok(Self { name, id, headers, retry, arrival })
     }
-    let client = caller.name(&head.headers);
-    api.publisher().add_client(id, client);
-    match client {
-        Some(credential) if caller.sent_secret().is_some() => {
-            name_publisher(&mut events, credential)
+
+    /// Stores the body's events, and waits for a reply if the options ask for one.
+    pub(crate) async fn run(
+        self,
+        api: &Api,
+        caller: &Caller,
+        options: PublishOptions,
+        body: RequestBody,
+    ) -> ApiResult<PublishedInfo> {
+        let Self { name, id, headers, mut retry, arrival } = self;
+        let PublishOptions { format, query, trace } = options;
+        let parser = || {
+            let mut events = match format {
+                PublishFormat::One => vec![read_one(&body.bytes)?],
+                PublishFormat::Lines => read_lines(&body.bytes)?,
+                PublishFormat::CloudEvent => read_cloud_events(headers, &body.bytes, false)?,
+                PublishFormat::CloudEventBatch => read_cloud_events(headers, &body.bytes, true)?,
+            };
+            inherit_trace_context(&mut events, &trace);
+            Ok(events)
+        };
+        let mut events = caller.parse(api.handle(), body.bytes.len(), parser).await?;
+        caller.check_emitters(api.handle(), &events).await?;
+        let is_one = matches!(format, PublishFormat::One | PublishFormat::CloudEvent);
+        let only = if is_one { events.first_mut() } else { None };
+        let wait = ReplyWait::prepare(api, caller, &name, query, only).await?;
+        // CloudEvents allows an empty batch.
+        if events.is_empty() {
+            let topic = name.into();
+            let count = Some(0);
+            return json(
+                StatusCode::CREATED,
+                &PublishedInfo { topic, count, ..Default::default() },
+            );
         }
-        Some(program) => name_publisher(&mut events, &program_as_publisher(program)),
-        None => {}
-    }
-    // Boxed, because most publishes are no retries, and their futures should stay small.
-    if let Some(retry) = &mut retry {
-        Box::pin(retry.admit(api.handle(), wait.as_ref().map(ReplyWait::group))).await?;
-    }
-    let mut published = if is_one {
-        let event = events.into_iter().next().expect("only a batch can be empty");
-        publish_one(&api, &caller, name, id, event, arrival).await?
-    } else {
-        publish_all(&api, &caller, name, id, events, arrival).await?
-    };
-    // A request that waits must not hold the memory for bodies.
-    drop(body);
-    if let Some(retry) = &retry {
-        Box::pin(retry.warn_if_forgotten(api.handle(), &mut published)).await;
-    }
-    match wait {
-        Some(wait) => Box::pin(wait.respond(&api, &caller, published)).await,
-        None => json(StatusCode::CREATED, &published),
+        let client = caller.name(headers);
+        api.publisher().add_client(id, client);
+        match client {
+            Some(credential) if caller.sent_secret().is_some() => {
+                name_publisher(&mut events, credential)
+            }
+            Some(program) => name_publisher(&mut events, &program_as_publisher(program)),
+            None => {}
+        }
+        // Boxed, because most publishes are no retries, and their futures should stay small.
+        if let Some(retry) = &mut retry {
+            Box::pin(retry.admit(api.handle(), wait.as_ref().map(ReplyWait::group))).await?;
+        }
+        let mut published = if is_one {
+            let event = events.into_iter().next().expect("only a batch can be empty");
+            publish_one(api, caller, name, id, event, arrival).await?
+        } else {
+            Box::pin(publish_all(api, caller, name, id, events, arrival)).await?
+        };
+        // A request that waits must not hold the memory for bodies.
+        drop(body);
+        if let Some(retry) = &retry {
+            Box::pin(retry.warn_if_forgotten(api.handle(), &mut published)).await;
+        }
+        match wait {
+            Some(wait) => Box::pin(wait.respond(api, caller, published)).await,
+            None => json(StatusCode::CREATED, &published),
+        }
     }
 }
 
-async fn find_topic(api: &Api, name: &TopicName) -> Result<TopicId, Problem> {
-    if let Some(topic) = api.publisher().known_topic(name) {
-        return Ok(topic);
-    }
-    // The topic may be new, and this node may not have applied that yet.
+/// Finds a topic whose creation this node may not have applied yet.
+async fn find_new_topic(api: &Api, name: &TopicName) -> Result<TopicId, Problem> {
     api.handle().catch_up().await?;
     match api.admin().topics().get(name).await {
         Ok(_) => Ok(api.publisher().topic(name).await?),
@@ -146,7 +198,7 @@ async fn publish_one(
     let check = request.duplicate_check();
     arrival.admit(api.handle(), topic, &[check]).await?;
     let result = if request.deliver_at.is_some() {
-        schedule(publisher, topic, &[event], &[check]).await?.pop().unwrap_or_default()
+        Box::pin(schedule(publisher, topic, &[event], &[check])).await?.pop().unwrap_or_default()
     } else {
         let receipt = timeout(ADMISSION_TIMEOUT, publisher.submit(topic, &event, check)).await;
         let receipt = receipt.map_err(|_| PublishError::Busy)??;

@@ -1,10 +1,11 @@
-//! Consumers in any language report their outcomes: `POST /v1/leases/{lease}`.
+//! Consumers in any language report their outcomes: `POST /v1/services/{service}/report`, and the native frame `report`.
 //!
 //! A report with a wrong ack changes nothing, so that its author can correct it. A library has the outcomes of many
 //! handlers in one report and cannot correct any of them, so with `plan.workers` only that ack fails.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::mem;
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,18 +16,19 @@ use tidings_actors::service::steps::note_unreached;
 use tidings_api::error_codes;
 use tidings_api::routes::Report;
 use tidings_api::{
-    EventPlace, LeaseStateInfo, MapChangeRequest, OutcomeKind, RefusedAckInfo, ReportRequest,
+    MapChangeRequest, OutcomeKind, RefusedAckInfo, ReportRequest, ReportResultInfo,
     ReportedOutcome, ReportedRunning,
 };
 use tidings_node::http_consumers::{
-    Ack, Consumer, EventOutcome, Lease, LeaseId, LeaseState, LeasedEvent, Outcome, RunningHandler,
+    Ack, Attempts, Consumer, EventOutcome, HOLDING_MAX, LeasedEvent, NamedToken, Outcome, Receipt,
+    RunningHandler, Token,
 };
 use tidings_types::layout::entries::MapEntry;
 use tidings_types::limits::KEY_TIMERS_MAX;
-use tidings_types::seam::millis;
 use tidings_types::stack_trace::StackTrace;
 use tidings_types::workflow::{WORKFLOW_TIMER_TYPE, is_reserved};
 
+use crate::api::service_call::{Found, ServiceCall};
 use crate::api::{Api, ApiResult, Call, ok};
 use crate::caller::Caller;
 use crate::consumer::{check_mistakes, within, wrong};
@@ -35,31 +37,66 @@ use crate::limits::{REPORT_BYTES_MAX, REPORT_EMITTED_BYTES_MAX, RETRY_DELAY_MS};
 use crate::payload::value_or_null;
 use crate::problem::Problem;
 
-/// An outcome with its event, which has this index in its lease.
+/// An outcome whose token is not stale.
 struct Checked<'a> {
+    /// The outcome's index in its report.
     idx: usize,
     event: &'a LeasedEvent,
     body: ReportedOutcome,
-    emitted: Result<Emitted, Problem>,
+    /// `None` if the outcome has no effects.
+    emitted: Result<Option<Emitted>, Problem>,
 }
 
-pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseStateInfo> {
-    let id: LeaseId = call.path.lease.parse()?;
-    let caller = call.request.caller();
-    let (mut report, _memory): (ReportRequest, _) =
-        api.hold_json(call.request, REPORT_BYTES_MAX).await?;
-    let lease = api.leases().find(&id).await?;
-    if report.give_back {
-        check_mistakes(&[(!report.outcomes.is_empty(), "give_back allows no outcomes")])?;
-        api.leases().give_back(&id);
-        return ok(&LeaseStateInfo::default());
+pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<ReportResultInfo> {
+    let call = ServiceCall::read(&api, call.path.service, call.request, REPORT_BYTES_MAX).await?;
+    apply(&api, &call).await
+}
+
+/// Applies a report at the node that hosts its client.
+pub(crate) async fn apply(api: &Api, call: &ServiceCall) -> ApiResult<ReportResultInfo> {
+    let report: ReportRequest = call.parse(api).await?;
+    let tokens = tokens(&report)?;
+    if tokens.is_empty() {
+        return ok(&ReportResultInfo { now_ms: api.handle().wall_ms(), ..Default::default() });
     }
-    if !report.running.is_empty() {
-        api.leases().note_running(&id, running_handlers(mem::take(&mut report.running), &lease));
+    match call.find(api, &tokens, Report::path).await? {
+        Found::Here(attempts) => ok(&apply_here(api, &call.caller, &attempts, report).await?),
+        Found::Forwarded(reply) => Ok(reply),
     }
-    let checking = Box::pin(check_report(report, &api, &caller, &lease));
-    let checked = caller.within_time_limit(api.handle(), checking).await??;
-    let mut outcomes = Vec::new();
+}
+
+/// The tokens of a report's outcomes, followed by those of its running events.
+pub(crate) fn tokens(report: &ReportRequest) -> Result<Vec<NamedToken>, Problem> {
+    let n_tokens = report.outcomes.len() + report.running.len();
+    within("the length of outcomes and running", n_tokens as u64, 0..=HOLDING_MAX as u64)?;
+    let mut tokens = Vec::with_capacity(n_tokens);
+    for outcome in &report.outcomes {
+        let is_release = outcome.outcome == OutcomeKind::Release;
+        tokens.push(NamedToken { token: outcome.token.parse()?, is_release });
+    }
+    for running in &report.running {
+        tokens.push(NamedToken { token: running.token.parse()?, is_release: false });
+    }
+    Ok(tokens)
+}
+
+async fn apply_here(
+    api: &Api,
+    caller: &Caller,
+    attempts: &Attempts,
+    report: ReportRequest,
+) -> Result<ReportResultInfo, Problem> {
+    let Consumer { group, plan, .. } = attempts.consumer();
+    let running = running_handlers(report.running, report.outcomes.len(), attempts);
+    let has_effects = report.outcomes.iter().any(ReportedOutcome::has_effects);
+    let checking = pin!(check_report(report.outcomes, api, caller, attempts));
+    // Only effects can make a check wait.
+    let checked = if has_effects {
+        caller.within_time_limit(api.handle(), checking).await??
+    } else {
+        checking.await?
+    };
+    let mut outcomes = Vec::with_capacity(checked.len());
     let mut warnings = BTreeSet::new();
     let mut refused = Vec::new();
     let mut unreached = Vec::new();
@@ -72,17 +109,17 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
         let duration = body.duration_us.map(Duration::from_micros);
         let trace = body.trace.as_deref().filter(|it| !it.is_empty()).map(StackTrace::new);
         let mut refuse = |problem: Problem| {
-            let topic = event.topic.clone();
-            let offset = event.delivery.offset.get();
-            refused.push(RefusedAckInfo { topic, offset, detail: problem.detail().to_owned() });
+            let token = event.token.to_string();
+            refused.push(RefusedAckInfo { token, detail: problem.detail().to_owned() });
             problem.detail().to_owned()
         };
         let outcome = match emitted {
-            Ok(mut emitted) => {
+            Ok(None) => outcome(body, Vec::new(), now_ms),
+            Ok(Some(mut emitted)) => {
                 warnings.append(&mut emitted.warnings);
-                match emitted.seal(&id.group, event, api.publisher(), &caller).await {
+                match Box::pin(emitted.seal(group, event, api.publisher(), caller)).await {
                     Ok(sections) => outcome(body, sections, now_ms),
-                    Err(problem) if lease.consumer.plan.workers.is_none() => return Err(problem),
+                    Err(problem) if plan.workers.is_none() => return Err(problem),
                     Err(problem) => Outcome::WaitForCapacity(refuse(problem)),
                 }
             }
@@ -91,72 +128,54 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
         };
         outcomes.push(EventOutcome { idx, outcome, duration, trace });
     }
-    let LeaseState { cancelled, n_open, expires_in } =
-        api.leases().report(&id, outcomes, caller.secret()).await?;
+    let Receipt { cancelled, fenced } = attempts.report(outcomes, running, caller.secret())?;
     for (event, names) in unreached {
         let event = format!("{}@{}", event.topic, event.delivery.position());
-        note_unreached(api.handle(), id.group.as_str(), &event, &names);
+        note_unreached(api.handle(), group.as_str(), &event, &names);
     }
-    let cancelled = cancelled
-        .into_iter()
-        .filter_map(|idx| lease.events.get(idx))
-        .map(|it| EventPlace { topic: it.topic.clone(), offset: it.delivery.offset.get() })
-        .collect();
-    ok(&LeaseStateInfo {
-        open: n_open,
-        expires_in_ms: millis(expires_in),
-        is_draining: api.handle().condition().is_draining(),
-        warnings,
-        refused,
-        cancelled,
-    })
+    let [cancelled, fenced] =
+        [cancelled, fenced].map(|it| it.iter().map(Token::to_string).collect());
+    Ok(ReportResultInfo { now_ms, warnings, refused, cancelled, fenced })
 }
 
-/// Finds the running events in their lease. A heartbeat must not fail because of a note for operators, so other events
-/// are left out, and long texts are cut.
-fn running_handlers(running: Vec<ReportedRunning>, lease: &Lease) -> Vec<RunningHandler> {
-    let events = lease.events.iter().enumerate();
-    let indexes: BTreeMap<_, _> =
-        events.map(|(idx, it)| ((it.topic.as_str(), it.delivery.offset), idx)).collect();
-    let mut handlers = BTreeMap::new();
-    for ReportedRunning { topic, offset, for_ms, progress, step, step_started_ms } in running {
-        if let Some(idx) = indexes.get(&(topic.as_str(), offset)).copied() {
+/// The started handlers, whose tokens begin at `first_idx`. Long texts are truncated, because a note for operators must
+/// not fail a heartbeat.
+fn running_handlers(
+    running: Vec<ReportedRunning>,
+    first_idx: usize,
+    attempts: &Attempts,
+) -> Vec<RunningHandler> {
+    let mut handlers = Vec::new();
+    for (idx, running) in (first_idx..).zip(running) {
+        let ReportedRunning { for_ms, progress, step, step_started_ms, .. } = running;
+        let has_started = for_ms.is_some() || progress.is_some() || step.is_some();
+        if has_started && attempts.event(idx).is_some() {
             let mut activity = Activity { progress, step, step_started_ms };
             activity.cut();
-            let duration = Duration::from_millis(for_ms);
-            handlers.insert(idx, RunningHandler { idx, duration, activity });
+            let duration = Duration::from_millis(for_ms.unwrap_or_default());
+            handlers.push(RunningHandler { idx, duration, activity });
         }
     }
-    handlers.into_values().collect()
+    handlers
 }
 
-/// Checks the whole report without changing anything.
+/// Checks all outcomes without changing anything, and drops those with stale tokens.
 async fn check_report<'a>(
-    report: ReportRequest,
+    outcomes: Vec<ReportedOutcome>,
     api: &Api,
     caller: &Caller,
-    lease: &'a Lease,
+    attempts: &'a Attempts,
 ) -> Result<Vec<Checked<'a>>, Problem> {
-    // Reversed, because outcomes mostly keep the order of their events.
-    let mut unreported: Vec<_> = lease.events.iter().enumerate().rev().collect();
-    let mut checked = Vec::with_capacity(unreported.len());
+    let consumer = attempts.consumer();
+    let mut checked = Vec::with_capacity(outcomes.len());
     let mut n_bytes = 0;
-    for body in report.outcomes {
-        let topic = body.topic.as_str();
-        let offset = body.offset;
-        let is_it = |(_, it): &(_, &LeasedEvent)| it.delivery.offset == offset && it.topic == topic;
-        let unknown = || {
-            wrong(format!("{topic}@{offset} is not an event of this lease, or has two outcomes"))
-        };
-        let (idx, event) =
-            unreported.remove(unreported.iter().rposition(is_it).ok_or_else(unknown)?);
-        let call =
-            HandlerCall { node: api.handle(), caller, consumer: &lease.consumer, cause: event };
+    for (idx, body) in outcomes.into_iter().enumerate() {
+        let Some(event) = attempts.event(idx) else { continue };
+        let call = HandlerCall { node: api.handle(), caller, consumer, cause: event };
         let emitted = check_outcome(&body, call).await;
         match &emitted {
-            Ok(emitted) => n_bytes += emitted.n_bytes(),
-            Err(problem)
-                if lease.consumer.plan.workers.is_some() && is_fault_of_handler(problem) => {}
+            Ok(emitted) => n_bytes += emitted.as_ref().map_or(0, Emitted::n_bytes),
+            Err(problem) if consumer.plan.workers.is_some() && is_fault_of_handler(problem) => {}
             Err(problem) => return Err(problem.clone()),
         }
         if n_bytes > REPORT_EMITTED_BYTES_MAX {
@@ -187,9 +206,16 @@ fn is_unstorable(problem: &Problem) -> bool {
 }
 
 /// Checks one outcome, and encodes its emitted events, its asks and its replies.
-async fn check_outcome(body: &ReportedOutcome, call: HandlerCall<'_>) -> Result<Emitted, Problem> {
+async fn check_outcome(
+    body: &ReportedOutcome,
+    call: HandlerCall<'_>,
+) -> Result<Option<Emitted>, Problem> {
     check_fields(body, call.consumer, call.cause)?;
-    Emitted::of(body, call).await
+    if !body.has_effects() {
+        return Ok(None);
+    }
+    // Boxed, so that the future of a plain ack stays small.
+    Box::pin(Emitted::of(body, call)).await.map(Some)
 }
 
 /// Checks that the fields fit the outcome and the plan.

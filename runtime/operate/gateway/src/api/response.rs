@@ -22,32 +22,59 @@ use crate::identity::{Clearance, Identity};
 use crate::problem::Problem;
 use crate::redact::{NoData, Redact};
 
+/// Enough for a lease with one small event, so that a job's responses are not reallocated.
+const BODY_CAPACITY: usize = 1024;
+
 /// A response whose body is a `T`.
-pub(crate) struct Reply<T>(Response, PhantomData<T>);
+pub(crate) struct Reply<T>(Content, PhantomData<T>);
+
+/// An encoded response.
+pub(crate) enum Content {
+    /// It has no headers yet, because a socket needs none.
+    Json {
+        status: StatusCode,
+        body: Vec<u8>,
+    },
+    Http(Response),
+}
 
 pub(crate) type ApiResult<T = ()> = Result<Reply<T>, Problem>;
 
 impl<T> Reply<T> {
     fn new(response: impl IntoResponse) -> Self {
-        Self(response.into_response(), PhantomData)
+        Self(Content::Http(response.into_response()), PhantomData)
+    }
+
+    pub(crate) fn into_content(self) -> Content {
+        self.0
     }
 
     /// Forbids caches to keep it.
-    pub(super) fn uncached(mut self) -> Self {
-        self.0.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        self
+    pub(super) fn uncached(self) -> Self {
+        Self::new(([(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))], self.0))
     }
 
     /// Says where the caller should ask next.
-    pub(super) fn with_location(mut self, location: HeaderValue) -> Self {
-        self.0.headers_mut().insert(header::LOCATION, location);
-        self
+    pub(super) fn with_location(self, location: HeaderValue) -> Self {
+        Self::new(([(header::LOCATION, location)], self.0))
     }
 }
 
 impl<T> IntoResponse for Reply<T> {
     fn into_response(self) -> Response {
-        self.0
+        self.0.into_response()
+    }
+}
+
+impl IntoResponse for Content {
+    fn into_response(self) -> Response {
+        match self {
+            Self::Json { status, body } => {
+                (status, [(header::CONTENT_TYPE, HeaderValue::from_static(JSON))], body)
+                    .into_response()
+            }
+            Self::Http(response) => response,
+        }
     }
 }
 
@@ -56,17 +83,17 @@ pub(super) fn ok<T: Serialize + NoData>(value: &T) -> ApiResult<T> {
 }
 
 pub(super) fn json<T: Serialize + NoData>(status: StatusCode, value: &T) -> ApiResult<T> {
-    Ok(Reply::new(encode(status, value)))
+    Ok(encode(status, value))
 }
 
 /// Responds without the data that the caller may not read.
 pub(super) fn ok_for<T: Serialize + Redact>(identity: &Identity, value: T) -> ApiResult<T> {
-    Ok(Reply::new(encode(StatusCode::OK, &value.shown_to(identity))))
+    Ok(encode(StatusCode::OK, &value.shown_to(identity)))
 }
 
 /// Responds with data that the caller may read.
-pub(super) fn ok_cleared<T: Serialize>(clearance: Clearance, value: &T) -> ApiResult<T> {
-    cleared(clearance, encode(StatusCode::OK, value))
+pub(super) fn ok_cleared<T: Serialize>(_: Clearance, value: &T) -> ApiResult<T> {
+    Ok(encode(StatusCode::OK, value))
 }
 
 /// As [`ok_cleared`], for a response that is encoded already. The compiler cannot compare it with its route.
@@ -85,7 +112,8 @@ pub(super) fn description(document: impl Into<Body>) -> ApiResult<Value> {
     Ok(Reply::new(([(header::CONTENT_TYPE, JSON)], body)))
 }
 
-fn encode(status: StatusCode, value: &impl Serialize) -> Response {
-    let body = serde_json::to_vec(value).expect("what a node shows is always JSON");
-    (status, [(header::CONTENT_TYPE, HeaderValue::from_static(JSON))], body).into_response()
+fn encode<T: Serialize>(status: StatusCode, value: &T) -> Reply<T> {
+    let mut body = Vec::with_capacity(BODY_CAPACITY);
+    serde_json::to_writer(&mut body, value).expect("what a node shows is always JSON");
+    Reply(Content::Json { status, body }, PhantomData)
 }

@@ -1,29 +1,37 @@
-//! Consumers in any language open and record steps: `POST /v1/leases/{lease}/steps/open` and `POST /v1/leases/{lease}/steps`.
+//! Consumers in any language open and record steps, below `/v1/services/{service}/steps` or with native frames.
 
 use tidings_api::routes::{OpenSteps, RecordStep};
 use tidings_api::{
     NewStep, OpenStepsInfo, OpenStepsRequest, RecordStepRequest, RecordedStepInfo, StepInfo,
     StepState,
 };
-use tidings_node::http_consumers::{LeaseId, LeasedEventRef};
+use tidings_node::http_consumers::NamedToken;
 use tidings_types::step::{STEP_NAME_BYTES_MAX, Step, StepHistory, StepResult};
 
 use crate::api::reports::into_bytes;
+use crate::api::service_call::{Found, ServiceCall};
 use crate::api::{Api, ApiResult, Call, ok_cleared};
 use crate::consumer::{within, wrong};
-use crate::limits::REPORT_BYTES_MAX;
+use crate::limits::{COMMAND_BYTES_MAX, REPORT_BYTES_MAX};
 use crate::problem::Problem;
 
 /// The hex digits of the hash of an input.
 const HASH_DIGITS: usize = 16;
 
 pub(crate) async fn open(api: Api, call: Call<OpenSteps>) -> ApiResult<OpenStepsInfo> {
-    let lease: LeaseId = call.path.lease.parse()?;
-    let caller = call.request.caller();
-    let clearance = call.request.identity().clear_group(&lease.group)?;
-    let OpenStepsRequest { topic, offset, from_step } = api.read_json(call.request).await?;
-    let event = LeasedEventRef { lease, topic, offset };
-    let opened = api.leases().open_steps(&event, from_step, caller.secret()).await?;
+    let call = ServiceCall::read(&api, call.path.service, call.request, COMMAND_BYTES_MAX).await?;
+    open_steps(&api, &call).await
+}
+
+pub(crate) async fn open_steps(api: &Api, call: &ServiceCall) -> ApiResult<OpenStepsInfo> {
+    let clearance = call.clearance()?;
+    let OpenStepsRequest { token, from_step } = call.parse(api).await?;
+    let token = NamedToken { token: token.parse()?, is_release: false };
+    let attempts = match call.find(api, &[token], OpenSteps::path).await? {
+        Found::Here(attempts) => attempts,
+        Found::Forwarded(reply) => return Ok(reply),
+    };
+    let opened = attempts.open_steps(from_step, call.caller.secret()).await?;
     let steps = opened.steps.iter().map(StepInfo::new).collect();
     let info = OpenStepsInfo {
         key_prefix: opened.key_prefix,
@@ -36,19 +44,25 @@ pub(crate) async fn open(api: Api, call: Call<OpenSteps>) -> ApiResult<OpenSteps
 }
 
 pub(crate) async fn record(api: Api, call: Call<RecordStep>) -> ApiResult<RecordedStepInfo> {
-    let lease: LeaseId = call.path.lease.parse()?;
-    let caller = call.request.caller();
-    let clearance = call.request.identity().clear_group(&lease.group)?;
-    let (request, _memory) = api.hold_json(call.request, REPORT_BYTES_MAX).await?;
-    let RecordStepRequest { topic, offset, step } = request;
-    let event = LeasedEventRef { lease, topic, offset };
+    let call = ServiceCall::read(&api, call.path.service, call.request, REPORT_BYTES_MAX).await?;
+    record_step(&api, &call).await
+}
+
+pub(crate) async fn record_step(api: &Api, call: &ServiceCall) -> ApiResult<RecordedStepInfo> {
+    let clearance = call.clearance()?;
+    let RecordStepRequest { token, step } = call.parse(api).await?;
+    let token = NamedToken { token: token.parse()?, is_release: false };
     let step = parse_step(step)?;
-    let earlier = api.leases().record_step(&event, step, caller.secret()).await?;
+    let attempts = match call.find(api, &[token], RecordStep::path).await? {
+        Found::Here(attempts) => attempts,
+        Found::Forwarded(reply) => return Ok(reply),
+    };
+    let earlier = attempts.record_step(step, call.caller.secret()).await?;
     ok_cleared(clearance, &RecordedStepInfo { step: earlier.as_ref().map(StepInfo::new) })
 }
 
 /// The step of a request. The leader sets its attempt.
-fn parse_step(step: NewStep) -> Result<Step, Problem> {
+pub(crate) fn parse_step(step: NewStep) -> Result<Step, Problem> {
     let NewStep { name, input_hash, result, error, started_ms, duration_ms, state, .. } = step;
     within("the length of the step's name", name.len() as u64, 1..=STEP_NAME_BYTES_MAX as u64)?;
     if step.after_failure && state != Some(StepState::Running) {

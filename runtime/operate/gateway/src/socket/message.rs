@@ -2,8 +2,10 @@
 //!
 //! ```text
 //!   client ─▶ node   {"id":7,"method":"POST","path":"/v1/…","headers":{"name":"value"},"lazy":true}\nBODY
+//!                    {"id":7,"op":"report","service":"mail"}\nBODY
 //!                    {"cancel":7}
 //!   node ─▶ client   {"id":7,"status":200}\nBODY
+//!                    {"push":7}\nBODY
 //!                    {"notice":"draining"}\n
 //! ```
 
@@ -11,13 +13,19 @@ use std::collections::BTreeMap;
 
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use tidings_api::{JSON, error_codes};
+use tidings_api::routes::Route;
+use tidings_api::{
+    CancelNotice, ClientFrameHead, FrameOp, JSON, NodeFrameHead, NoticeKind, PublishQuery,
+    error_codes,
+};
 use tidings_http::limits::HEAD_BYTES_MAX;
 use tidings_node::http_consumers::Notice;
 
+use crate::api::publish::PublishOptions;
+use crate::event_request::TraceContext;
 use crate::limits::SOCKET_HEADERS_MAX;
+use crate::params::PublishFormat;
 use crate::problem::Problem;
 
 /// Capacity for the head of a message to a client.
@@ -27,18 +35,35 @@ const SENT_HEAD_BYTES: usize = 48;
 pub(crate) type RequestId = i64;
 
 /// A message from a client.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) enum ClientMessage<'a> {
-    Request { head: RequestHead, body: &'a [u8] },
+    Request {
+        id: RequestId,
+        /// Whether a successful response may wait for the next write.
+        is_lazy: bool,
+        head: Head,
+        body: &'a [u8],
+    },
     Cancel(RequestId),
 }
 
 /// The head of a request, whose texts are not checked yet.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct RequestHead {
-    pub(crate) id: RequestId,
-    /// Whether a successful response may wait for the next write.
-    pub(crate) is_lazy: bool,
+#[derive(Debug)]
+pub(crate) enum Head {
+    Native(NativeHead),
+    Generic(GenericHead),
+}
+
+#[derive(Debug)]
+pub(crate) struct NativeHead {
+    pub(crate) op: FrameOp,
+    /// The topic of a publish, and otherwise the service.
+    pub(crate) name: String,
+    pub(crate) options: PublishOptions,
+}
+
+#[derive(Debug)]
+pub(crate) struct GenericHead {
     method: Option<String>,
     path: String,
     headers: BTreeMap<String, String>,
@@ -51,20 +76,10 @@ pub(crate) enum BadHead {
     TooLong,
     #[error("invalid head: {0}")]
     NotJson(#[from] serde_json::Error),
-    #[error("a head needs either id and path, or cancel")]
+    #[error("a head needs either id and op, id and path, or cancel")]
     WrongFields,
-}
-
-/// The fields of all heads from a client. Other fields are ignored, so that a newer client can add hints.
-#[derive(Deserialize)]
-struct Fields {
-    id: Option<RequestId>,
-    method: Option<String>,
-    path: Option<String>,
-    headers: Option<BTreeMap<String, String>>,
-    #[serde(default)]
-    lazy: bool,
-    cancel: Option<RequestId>,
+    #[error("a head with op cannot have headers; use path instead")]
+    NativeHeaders,
 }
 
 impl<'a> ClientMessage<'a> {
@@ -75,25 +90,49 @@ impl<'a> ClientMessage<'a> {
         if head.len() > HEAD_BYTES_MAX {
             return Err(BadHead::TooLong);
         }
-        let Fields { id, method, path, headers, lazy, cancel } = serde_json::from_slice(head)?;
-        match (id, path, cancel) {
-            (Some(id), Some(path), None) => {
-                let headers = headers.unwrap_or_default();
-                let head = RequestHead { id, is_lazy: lazy, method, path, headers };
-                Ok(Self::Request { head, body })
+        let mut fields: ClientFrameHead = serde_json::from_slice(head)?;
+        let is_lazy = fields.lazy;
+        let (id, head) = match (fields.id, fields.op, fields.path.take(), fields.cancel) {
+            // Ignoring a header, such as a retry's age, could store an event twice.
+            (_, Some(_), ..) if fields.headers.as_ref().is_some_and(|it| !it.is_empty()) => {
+                return Err(BadHead::NativeHeaders);
             }
-            (None, None, Some(id)) => Ok(Self::Cancel(id)),
-            _ => Err(BadHead::WrongFields),
+            (Some(id), Some(op), None, None) => (id, Head::Native(NativeHead::new(op, fields))),
+            (Some(id), None, Some(path), None) => {
+                let headers = fields.headers.unwrap_or_default();
+                (id, Head::Generic(GenericHead { method: fields.method, path, headers }))
+            }
+            (None, None, None, Some(id)) => return Ok(Self::Cancel(id)),
+            _ => return Err(BadHead::WrongFields),
+        };
+        Ok(Self::Request { id, is_lazy, head, body })
+    }
+}
+
+impl NativeHead {
+    fn new(op: FrameOp, fields: ClientFrameHead) -> Self {
+        let name = if op == FrameOp::Publish { fields.topic } else { fields.service };
+        let options = PublishOptions {
+            format: if fields.batch { PublishFormat::Lines } else { PublishFormat::One },
+            query: PublishQuery { reply_from: fields.reply_from, wait_ms: fields.wait_ms },
+            trace: TraceContext::new(fields.traceparent, fields.tracestate),
+        };
+        Self { op, name: name.unwrap_or_default(), options }
+    }
+
+    /// The route whose permission and metrics label the frame shares.
+    pub(super) const fn route(&self) -> Route {
+        match self.op {
+            FrameOp::Publish => Route::Publish,
+            FrameOp::Subscribe => Route::Lease,
+            FrameOp::Report => Route::Report,
+            FrameOp::OpenSteps => Route::OpenSteps,
+            FrameOp::RecordStep => Route::RecordStep,
         }
     }
 }
 
-impl RequestHead {
-    /// The head of a request that the node makes in the name of the client.
-    pub(super) const fn post(path: String) -> Self {
-        Self { id: 0, is_lazy: false, method: None, path, headers: BTreeMap::new() }
-    }
-
+impl GenericHead {
     /// The HTTP request that the head stands for. `inherited` are the headers that come from the upgrade.
     pub(crate) fn into_request(self, inherited: &HeaderMap) -> Result<Request<()>, Problem> {
         let invalid = |detail: &str| Problem::new(error_codes::NOT_FOR_SOCKET, detail);
@@ -126,27 +165,28 @@ impl RequestHead {
 }
 
 pub(super) fn encode_response(id: RequestId, status: StatusCode, body: &[u8]) -> Vec<u8> {
-    #[derive(Serialize)]
-    struct Head {
-        id: RequestId,
-        status: u16,
-    }
-    encode(&Head { id, status: status.as_u16() }, body)
+    encode(
+        &NodeFrameHead { id: Some(id), status: Some(status.as_u16()), ..Default::default() },
+        body,
+    )
 }
 
-pub(super) fn encode_notice(notice: &Notice) -> Vec<u8> {
-    #[derive(Serialize)]
-    struct Head {
-        notice: &'static str,
-    }
-    let body = match notice {
-        Notice::Draining => Vec::new(),
-        _ => serde_json::to_vec(notice).expect("a notice has only texts and numbers"),
+pub(super) fn encode_push(id: RequestId, body: &[u8]) -> Vec<u8> {
+    encode(&NodeFrameHead { push: Some(id), ..Default::default() }, body)
+}
+
+pub(super) fn encode_notice(notice: Notice) -> Vec<u8> {
+    let (kind, body) = match notice {
+        Notice::Draining => (NoticeKind::Draining, Vec::new()),
+        Notice::Cancel { service, token } => {
+            let body = CancelNotice { service, token: token.to_string() };
+            (NoticeKind::Cancel, serde_json::to_vec(&body).expect("a notice has only texts"))
+        }
     };
-    encode(&Head { notice: notice.name() }, &body)
+    encode(&NodeFrameHead { notice: Some(kind), ..Default::default() }, &body)
 }
 
-fn encode(head: &impl Serialize, body: &[u8]) -> Vec<u8> {
+fn encode(head: &NodeFrameHead, body: &[u8]) -> Vec<u8> {
     let mut message = Vec::with_capacity(SENT_HEAD_BYTES + body.len());
     serde_json::to_writer(&mut message, head).expect("a head has only texts and numbers");
     message.push(b'\n');

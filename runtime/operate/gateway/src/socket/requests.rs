@@ -1,21 +1,21 @@
-//! Carries out the requests of a socket, through the same responder as requests over HTTP.
+//! Carries out a socket's generic requests, through the same responder as requests over HTTP.
 
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
-use serde::Deserialize;
 use tidings_api::error_codes;
-use tidings_api::routes::{Report, Route};
+use tidings_api::routes::Route;
 use tidings_http::responder::{Client, Responder};
 use tokio::sync::Semaphore;
 
+use crate::api::Content;
 use crate::body::HeldMemory;
 use crate::limits::SOCKET_READS_MAX;
 use crate::problem::Problem;
 use crate::routes::Matched;
-use crate::socket::message::RequestHead;
 
 /// What a request does, which decides what becomes of it without a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,8 +24,8 @@ pub(super) enum RequestKind {
     Read,
     /// It changes nothing, and waits for a handler.
     Wait,
-    /// It waits for a lease, which must be given back if the client does not get it.
-    Lease,
+    /// It pushes leases until it ends.
+    Subscription,
     /// It may change something, so nobody can say that it was not carried out once it has begun.
     Change,
 }
@@ -33,7 +33,7 @@ pub(super) enum RequestKind {
 /// A response without its headers.
 pub(super) struct Answer {
     pub(super) status: StatusCode,
-    pub(super) body: Bytes,
+    pub(super) body: Vec<u8>,
 }
 
 /// The parts that the running requests of one socket share.
@@ -45,15 +45,9 @@ pub(super) struct Executor<'a> {
     reads: Semaphore,
 }
 
-/// The part of a response that is needed to give its lease back.
-#[derive(Deserialize)]
-pub(super) struct Grant {
-    lease: String,
-}
-
 impl RequestKind {
     /// # Errors
-    /// If the response of the route is no text that ends.
+    /// If a generic request cannot use the route.
     pub(super) fn of(matched: Matched) -> Result<Self, Problem> {
         match matched.route {
             Some(
@@ -68,7 +62,10 @@ impl RequestKind {
                 let detail = format!("{} needs a connection of its own", matched.pattern);
                 Err(Problem::new(error_codes::NOT_FOR_SOCKET, detail))
             }
-            Some(Route::Lease) => Ok(Self::Lease),
+            Some(Route::Lease) => {
+                let detail = r#"to lease events on a socket, send a frame with "op":"subscribe""#;
+                Err(Problem::new(error_codes::NOT_FOR_SOCKET, detail))
+            }
             Some(Route::WaitForReply | Route::WaitUntilSettled) => Ok(Self::Wait),
             Some(route) if !route.is_read() => Ok(Self::Change),
             _ => Ok(Self::Read),
@@ -76,9 +73,26 @@ impl RequestKind {
     }
 }
 
+impl Answer {
+    pub(super) async fn of(content: Content) -> Self {
+        match content {
+            Content::Json { status, body } => Self { status, body },
+            Content::Http(response) => Self::read(response).await,
+        }
+    }
+
+    pub(super) async fn read(response: Response) -> Self {
+        let status = response.status();
+        match to_bytes(response.into_body(), usize::MAX).await {
+            Ok(body) => Self { status, body: body.into() },
+            Err(error) => Self::from(&Problem::new(error_codes::DEFECT, error.to_string())),
+        }
+    }
+}
+
 impl From<&Problem> for Answer {
     fn from(problem: &Problem) -> Self {
-        Self { status: problem.status(), body: problem.body().into() }
+        Self { status: problem.status(), body: problem.body() }
     }
 }
 
@@ -94,36 +108,13 @@ impl<'a> Executor<'a> {
     pub(super) async fn answer(&self, request: Request, kind: RequestKind) -> Answer {
         let _permit =
             if kind == RequestKind::Read { self.reads.acquire().await.ok() } else { None };
-        let response = self.responder.answer(request, self.client).await;
-        let status = response.status();
-        match to_bytes(response.into_body(), usize::MAX).await {
-            Ok(body) => Answer { status, body },
-            Err(error) => Answer::from(&Problem::new(error_codes::DEFECT, error.to_string())),
-        }
-    }
-
-    /// Gives a lease back as its client would, so its events lose no attempt, and the lease may be of another node.
-    /// If that fails, the lease expires.
-    pub(super) async fn give_back(&self, grant: Grant) {
-        let body = Body::from(r#"{"give_back":true}"#);
-        let head = RequestHead::post(Report::path(&grant.lease));
-        let request = head.into_request(self.headers).expect("the path is percent-encoded");
-        self.answer(request.map(|()| body), RequestKind::Change).await;
-    }
-}
-
-impl Grant {
-    /// The grant in the response to a request for a lease, if it has one.
-    pub(super) fn parse(body: &[u8]) -> Option<Self> {
-        serde_json::from_slice(body).ok()
+        Answer::read(self.responder.answer(request, self.client).await).await
     }
 }
 
 /// The body of a request. It keeps the `memory` of its message until the handler reads it, and so counts it itself.
-pub(super) fn request_body(bytes: &[u8], mut memory: Option<HeldMemory>) -> Body {
-    // A copy, because a slice would keep the whole read buffer for as long as the request waits.
-    let body = Full::new(Bytes::copy_from_slice(bytes));
-    Body::new(body.map_frame(move |frame| {
+pub(super) fn request_body(bytes: Bytes, mut memory: Option<HeldMemory>) -> Body {
+    Body::new(Full::new(bytes).map_frame(move |frame| {
         drop(memory.take());
         frame
     }))

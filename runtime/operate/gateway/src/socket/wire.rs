@@ -7,15 +7,16 @@
 //!   can be replaced. Without capacity, the message is skipped below the library, and only its head is received.
 //! - The library writes into a buffer, which goes to the client only when the socket says so, in one system call.
 
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
-use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::{FutureExt, SinkExt, StreamExt};
 use tidings_http::responder::Stream;
+use tidings_node::http_consumers::GrantGuard;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, Take};
 use tokio::time::{Instant, timeout};
 use tokio_websockets::{Config, Error, Limits, Message, ServerBuilder, WebSocketStream};
@@ -70,8 +71,14 @@ struct Outgoing {
     bytes: Vec<u8>,
     n_written: usize,
     memory: Option<HeldMemory>,
-    /// Where `bytes` has the bodies that grant a lease.
-    grants: Vec<Range<usize>>,
+    grants: VecDeque<UnwrittenGrant>,
+}
+
+/// A queued push. Dropping it releases its events without using an attempt.
+struct UnwrittenGrant {
+    /// Where its frame ends in the outgoing bytes.
+    end: usize,
+    guard: GrantGuard,
 }
 
 impl<'a> Wire<'a> {
@@ -172,16 +179,15 @@ impl<'a> Wire<'a> {
         }
     }
 
-    /// Notes that the last `n_bytes` of the last queued message may grant a lease.
-    pub(super) fn mark_grant(&mut self, n_bytes: usize) {
+    /// Holds the guard of the last queued message until that message is written.
+    pub(super) fn guard_grant(&mut self, guard: GrantGuard) {
         let Outgoing { bytes, grants, .. } = &mut self.metered_mut().outgoing;
-        grants.push(bytes.len().saturating_sub(n_bytes)..bytes.len());
+        grants.push_back(UnwrittenGrant { end: bytes.len(), guard });
     }
 
-    /// The marked bodies that were not written completely.
-    pub(super) fn unwritten_grants(&self) -> impl Iterator<Item = &[u8]> {
-        let Outgoing { bytes, n_written, grants, .. } = &self.metered().outgoing;
-        grants.iter().filter(|it| it.end > *n_written).filter_map(|it| bytes.get(it.clone()))
+    /// Releases the events of all pushes that are not completely written.
+    pub(super) fn release_grants(&mut self) {
+        self.metered_mut().outgoing.grants.clear();
     }
 
     /// Writes all queued messages.
@@ -191,7 +197,7 @@ impl<'a> Wire<'a> {
         while let Some(unwritten @ [_, ..]) = outgoing.bytes.get(outgoing.n_written..) {
             match ready!(stream.as_mut().poll_write(ctx, unwritten))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                n_bytes => outgoing.n_written += n_bytes,
+                n_bytes => outgoing.advance(n_bytes),
             }
         }
         ready!(stream.poll_flush(ctx))?;
@@ -200,7 +206,7 @@ impl<'a> Wire<'a> {
     }
 
     /// Writes the queued messages, ends the connection, and waits for the client to do the same. It takes at most
-    /// `wait_max`, and a failure shows only in the [unwritten grants](Self::unwritten_grants).
+    /// `wait_max`.
     pub(super) async fn shut_down(&mut self, wait_max: Duration) {
         let closing = async {
             poll_fn(|ctx| self.poll_flush(ctx)).await?;
@@ -235,6 +241,14 @@ fn framed(metered: Metered<'_>) -> WebSocketStream<Metered<'_>> {
 }
 
 impl Outgoing {
+    fn advance(&mut self, n_bytes: usize) {
+        self.n_written += n_bytes;
+        let n_sent = self.grants.partition_point(|grant| grant.end <= self.n_written);
+        for grant in self.grants.drain(..n_sent) {
+            grant.guard.keep();
+        }
+    }
+
     fn clear(&mut self) {
         self.bytes.clear();
         self.bytes.shrink_to(SOCKET_BUFFER_BYTES);

@@ -124,12 +124,12 @@ fn parsed(schema: &str, body: &Value) -> String {
         "LeaseRequest" => print::<api::LeaseRequest>(json),
         "LostEvents" => print::<api::LostEvents>(json),
         "MoveRequest" => print::<api::MoveRequest>(json),
-        "NewCredential" => print::<api::NewCredential>(json),
-        "NewExpiry" => print::<api::NewExpiry>(json),
-        "NewPayload" => print::<api::NewPayload>(json),
-        "NewPermissions" => print::<api::NewPermissions>(json),
-        "NewSchedule" => print::<api::NewSchedule>(json),
-        "NewState" => print::<api::NewState>(json),
+        "CredentialInput" => print::<api::NewCredential>(json),
+        "ExpiryInput" => print::<api::NewExpiry>(json),
+        "PayloadInput" => print::<api::NewPayload>(json),
+        "PermissionsInput" => print::<api::NewPermissions>(json),
+        "ScheduleInput" => print::<api::NewSchedule>(json),
+        "StateInput" => print::<api::NewState>(json),
         "NodeRemoval" => print::<api::NodeRemoval>(json),
         "OpenStepsRequest" => print::<api::OpenStepsRequest>(json),
         "PauseRequest" => print::<api::PauseRequest>(json),
@@ -141,7 +141,7 @@ fn parsed(schema: &str, body: &Value) -> String {
         "RunSelector" => print::<api::RunSelector>(json),
         "SeekRequest" => print::<api::SeekRequest>(json),
         "TopicSettings" => print::<api::TopicSettings>(json),
-        "NewEvent" => {
+        "EventInput" => {
             let mut event: api::EventBody<'_> = serde_json::from_str(json).unwrap();
             event.headers.take_if(|pairs| pairs.0.is_empty());
             format!("{event:?}")
@@ -256,12 +256,13 @@ fn null_values_round_trip_without_a_null_in_any_request() {
     let leased = mail.lease();
     assert_eq!([leased.event.get("data"), leased.event.get("data_base64")], [null, None]);
 
-    let steps = format!("{}/steps", leased.lease_path);
-    node.post(&format!("{steps}/open"), r#"{"topic":"users","offset":0}"#);
-    let step = r#"{"topic":"users","offset":0,"step":{"name":"a","started_ms":1,"duration_ms":2}}"#;
-    assert_eq!(node.post(&steps, step).status, 200);
-    let rival = step.replace(r#""name""#, r#""result":1,"name""#);
-    assert_eq!(node.post(&steps, &rival).json()["step"].get("result"), null);
+    let steps = "/v1/services/mail/steps";
+    let mut body = json!({"token": leased.event["token"]});
+    node.post(&format!("{steps}/open"), &body.to_string());
+    body["step"] = json!({"name": "a", "started_ms": 1, "duration_ms": 2});
+    assert_eq!(node.post(steps, &body.to_string()).status, 200);
+    body["step"]["result"] = 1.into();
+    assert_eq!(node.post(steps, &body.to_string()).json()["step"].get("result"), null);
 
     leased.report(json!({
         "state_is_null": true,

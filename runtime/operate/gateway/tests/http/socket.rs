@@ -1,38 +1,38 @@
 //! The socket keeps its protocol, gives each request the checks of HTTP, and holds no more than its caller's quota.
 
 use std::io::Write;
+use std::iter::repeat_with;
 use std::time::{Duration, Instant};
 
 use axum::Router;
-use serde_json::{Value, json};
+use serde_json::json;
 use tidings_gateway::limits::{
     BODIES_BYTES_MAX, BODY_BYTES_MAX, SOCKET_LAZY_WAIT, SOCKET_MESSAGE_BYTES_MAX,
     SOCKET_REQUESTS_MAX,
 };
 
 use crate::common::{Served, pause};
-use crate::leases::{LEASE, ONE_EVENT, ack, leased, publish, wait_for_group};
+use crate::frames::{EVENT, SUBSCRIPTION, Worker, ack, expect_first_attempt, program};
+use crate::leases::{LEASE, publish, wait_for_group};
 use crate::roles::Person;
+use crate::service::{Service, stateful, stateless};
 use crate::socket_client::{
-    BINARY, CLOSE, PING, PONG, Socket, TEXT, UPGRADE, frame, get, message, post,
+    BINARY, CLOSE, PING, PONG, Socket, TEXT, UPGRADE, frame, get, message, native, post,
 };
 use crate::{EVENTS, end_of, served};
 
-const EVENT: &str = r#"{"type":"a.v1","data":1}"#;
 const WHOAMI: &str = "/v1/whoami";
 const QUOTA_BYTES: usize = BODIES_BYTES_MAX / 4;
-
-/// A program that may publish to `users`, and consume it as `mail`.
-fn program(node: &Served, name: &'static str) -> Person {
-    Person::with(node, name, json!({"publish": ["users"], "consume": {"mail": ["users"]}}))
-}
 
 fn event_of(n_bytes: usize) -> String {
     json!({"type": "a.v1", "data": "x".repeat(n_bytes)}).to_string()
 }
 
-fn path_of(grant: &Value) -> String {
-    format!("/v1/leases/{}", grant["lease"].as_str().unwrap())
+/// Publishes a request to `mail`, and returns the path that waits for its reply.
+fn unanswered_request(node: &Served) -> String {
+    let event = r#"{"id":"e","type":"a.v1"}"#;
+    assert_eq!(node.post(&format!("{EVENTS}?reply_from=mail&wait_ms=0"), event).status, 202);
+    format!("{EVENTS}/0/reply?reply_from=mail&id=e&wait_ms=30000")
 }
 
 #[track_caller]
@@ -66,7 +66,9 @@ fn an_upgrade_is_refused_like_any_request_and_to_the_pages_of_other_sites() {
 #[test]
 fn requests_run_concurrently_and_are_counted_like_those_of_http() {
     let node = served();
-    let mut socket = Socket::open_with(&node, "", &post(1, LEASE, ONE_EVENT));
+    let mail = Service::start(&node, "mail", &stateless("users"));
+    let mut socket = Socket::open_with(&node, "", &get(1, &unanswered_request(&node)));
+    let request = mail.lease();
     socket.send(&frame(BINARY, br#"{"id":2,"method":"GET","path":"/v1/whoami","novelty":1}"#));
     let response = socket.read();
     assert_eq!((response.kind, response.head), (BINARY, json!({"id": 2, "status": 200})));
@@ -74,14 +76,12 @@ fn requests_run_concurrently_and_are_counted_like_those_of_http() {
     let head =
         json!({"id": 3, "path": EVENTS, "headers": {"Content-Type": "application/x-ndjson"}});
     socket.send(&message(&head, &format!("{EVENT}\n{EVENT}")));
-    let mut responses = [socket.read(), socket.read()];
-    responses.sort_by_key(|it| it.head["id"].as_u64());
-    let [grant, published] = responses;
+    let published = socket.read();
     assert_eq!((published.kind, &published.body["count"]), (TEXT, &json!(2)));
-    socket.send(&post(4, &path_of(&grant.body), &ack(0)));
-    assert_eq!(socket.expect(4, 200)["open"], 0);
+    request.report(json!({"reply": 7}));
+    assert_eq!(socket.expect(1, 200)["reply"], 7);
 
-    let counted = r#"tidings_http_requests_total{route="/v1/leases/{lease}",code="200"} 1"#;
+    let counted = r#"tidings_http_requests_total{route="/v1/whoami",code="200"} 1"#;
     wait_for_line(&node, "/metrics", counted);
     wait_for_sockets(&node, 1);
     drop(socket);
@@ -117,6 +117,7 @@ fn a_wrong_request_gets_a_problem_and_leaves_the_socket_open() {
     for (id, (mut head, code)) in [
         (json!({"path": "/metrics"}), "T0221"),
         (json!({"path": "http://localhost/v1/topics"}), "T0221"),
+        (json!({"path": LEASE}), "T0221"),
         (json!({"path": "/v1/a b"}), "T0221"),
         (json!({"path": "/v1/live", "method": "GET"}), "T0221"),
         (json!({"path": "/v1/socket", "method": "GET"}), "T0221"),
@@ -152,7 +153,10 @@ fn a_message_that_cannot_be_answered_closes_the_socket_with_a_reason() {
         (message(&json!({"id": "é".repeat(100)}), ""), 1008, "invalid head"),
         (message(&json!({"id": 1}), ""), 1008, "id and path"),
         (message(&long_head, ""), 1008, "16384 bytes"),
-        (post(1, LEASE, ONE_EVENT).repeat(2), 1008, "the id 1"),
+        (native(1, "subscribe", "mail", SUBSCRIPTION).repeat(2), 1008, "the id 1"),
+        (native(1, "novelty", "mail", ""), 1008, "invalid head"),
+        (message(&json!({"id": 1, "op": "publish", "path": EVENTS}), ""), 1008, "id and op"),
+        (message(&json!({"id": 1, "op": "publish", "headers": {"a": "b"}}), ""), 1008, "headers"),
         (frame(TEXT, &half.repeat(2)), 1009, ""),
         ([frame(0x01, &half), frame(0x80, &half)].concat(), 1009, ""),
         (frame(TEXT, b"\xff"), 1007, ""),
@@ -209,15 +213,14 @@ fn a_lazy_response_waits_for_the_next_write_or_for_a_moment() {
 }
 
 #[test]
-fn a_cancelled_request_gets_no_response_and_keeps_no_event() {
+fn a_cancelled_subscription_gets_no_response_and_keeps_no_event() {
     let node = served();
-    let mut socket = Socket::open(&node, "");
-    socket.send(&post(1, LEASE, ONE_EVENT));
+    let mut socket = Worker::subscribe(&node, "").socket;
     wait_for_group(&node, "members", &json!(["i1"]));
-    socket.send(&[frame(TEXT, br#"{"cancel":1}"#), frame(TEXT, br#"{"cancel":99}"#)].concat());
+    socket.send(&[frame(TEXT, br#"{"cancel":0}"#), frame(TEXT, br#"{"cancel":99}"#)].concat());
     socket.sync();
     publish(&node, &["ann"]);
-    assert_eq!(leased(&node.post(LEASE, ONE_EVENT)).1, (0, 1));
+    expect_first_attempt(&node, 0);
     socket.sync();
 }
 
@@ -225,8 +228,9 @@ fn a_cancelled_request_gets_no_response_and_keeps_no_event() {
 fn a_socket_has_a_limit_of_open_requests() {
     let node = served();
     let mut socket = Socket::open(&node, "");
-    let requests = (0..=SOCKET_REQUESTS_MAX)
-        .map(|id| post(id, &format!("/v1/services/mail{}/lease", id % 8), ONE_EVENT));
+    Service::start(&node, "mail", &stateless("users"));
+    let path = unanswered_request(&node);
+    let requests = (0..=SOCKET_REQUESTS_MAX).map(|id| get(id, &path));
     socket.send(&requests.collect::<Vec<_>>().concat());
     assert_eq!(socket.expect(SOCKET_REQUESTS_MAX, 429)["code"], "T0214");
     socket.send(&[frame(TEXT, br#"{"cancel":0}"#), get(2_000, WHOAMI)].concat());
@@ -237,15 +241,17 @@ fn a_socket_has_a_limit_of_open_requests() {
 fn the_changes_before_a_close_frame_are_carried_out() {
     let node = served();
     publish(&node, &["ann"]);
-    let mut socket = Socket::open(&node, &program(&node, "ann").headers);
-    socket.send(&post(1, LEASE, ONE_EVENT));
-    let report = post(2, &path_of(&socket.expect(1, 200)), &ack(0));
+    let mut worker = Worker::subscribe(&node, &program(&node, "ann").headers);
+    let report = native(1, "report", "mail", &ack(&worker.event()));
     let close = frame(CLOSE, &1000_u16.to_be_bytes());
-    socket.send(&[report, post(3, EVENTS, EVENT), post(4, LEASE, ONE_EVENT), close].concat());
+    let event = r#"{"type":"a.v1","key":"ann"}"#;
+    worker.socket.send(
+        &[report, post(2, EVENTS, event), native(3, "publish", "users", event), close].concat(),
+    );
     wait_for_sockets(&node, 0);
-    assert_eq!(end_of(&node, "users"), 2);
-    wait_for_group(&node, "lag", &json!(1));
-    assert_eq!(leased(&node.post(LEASE, ONE_EVENT)).1, (1, 1));
+    assert_eq!(end_of(&node, "users"), 3);
+    wait_for_group(&node, "lag", &json!(2));
+    expect_first_attempt(&node, 1);
 }
 
 /// The client reads nothing, so the grant waits behind pages that fill the connection.
@@ -256,14 +262,16 @@ fn a_lease_that_cannot_be_written_is_given_back_without_costing_an_attempt() {
     for _ in 0..4 {
         assert_eq!(node.post("/v1/topics/large/events", &event_of(900_000)).status, 201);
     }
-    let mut socket = Socket::open(&node, "");
+    let mut socket = Worker::subscribe(&node, "").socket;
     let pages = (2..8).map(|id| get(id, "/v1/topics/large/events"));
-    socket.send(&[post(1, LEASE, ONE_EVENT)].into_iter().chain(pages).collect::<Vec<_>>().concat());
+    socket.send(&pages.collect::<Vec<_>>().concat());
     wait_for_line(&node, "/metrics", r#"{route="/v1/topics/{topic}/events",code="200"} 6"#);
     publish(&node, &["ann"]);
-    wait_for_line(&node, "/metrics", r#"{route="/v1/services/{service}/lease",code="200"} 1"#);
+    // On a very slow machine, the silent subscriber is already paused, and is granted nothing.
+    let _ = (0..100)
+        .any(|_| node.get("/v1/services/mail").json()["backlog"]["running"] == 1 || pause());
     drop(socket);
-    assert_eq!(leased(&node.post(LEASE, ONE_EVENT)).1, (0, 1));
+    expect_first_attempt(&node, 0);
 }
 
 #[test]
@@ -278,6 +286,8 @@ fn half_sent_messages_hold_only_the_quota_of_their_credential_and_further_ones_a
     refused.send(&[post(1, EVENTS, &event_of(QUOTA_BYTES / 8)), get(2, WHOAMI)].concat());
     refused.expect(1, 429);
     refused.expect(2, 200);
+    refused.send(&native(0, "publish", "users", &event_of(QUOTA_BYTES / 8)));
+    refused.expect(0, 429);
 
     let mut other = Socket::open(&node, &quiet.headers);
     other.send(&post(1, EVENTS, &event_of(900_000)));
@@ -326,14 +336,13 @@ fn a_revoked_credential_loses_its_sockets_also_the_idle_ones() {
     let node = served();
     let ann = program(&node, "ann");
     let admin = Person::new(&node, "root", "admin", None);
-    let [idle, mut waiting] = [(); 2].map(|()| Socket::open(&node, &ann.headers));
-    waiting.send(&post(1, LEASE, ONE_EVENT));
-    waiting.sync();
+    let idle = Socket::open(&node, &ann.headers);
+    let mut waiting = Worker::subscribe(&node, &ann.headers).socket;
     let mut other = Socket::open(&node, &admin.headers);
     other.send(&message(&json!({"id": 1, "method": "DELETE", "path": "/v1/credentials/ann"}), ""));
     other.expect(1, 200);
 
-    assert_eq!(waiting.expect(1, 401)["code"], "T0212");
+    assert_eq!(waiting.expect(0, 401)["code"], "T0212");
     for socket in [idle, waiting] {
         assert!(socket.expect_close(1008).contains("revoked"));
     }
@@ -361,15 +370,37 @@ fn a_drain_is_announced_and_a_stop_does_not_wait_for_idle_sockets() {
 }
 
 #[test]
-fn a_stop_answers_the_open_requests_and_refuses_new_ones() {
+fn a_stop_ends_subscriptions() {
     let mut node = served();
-    let mut socket = Socket::open(&node, "");
-    socket.send(&post(1, LEASE, ONE_EVENT));
-    socket.sync();
+    let mut socket = Worker::subscribe(&node, "").socket;
     node.end();
+    assert_eq!(socket.expect(0, 503)["code"], "T0126");
     assert_eq!(socket.read().head, json!({"notice": "draining"}));
-    socket.send(&post(2, EVENTS, EVENT));
-    assert_eq!(socket.expect(2, 503)["code"], "T0126");
-    socket.send(&frame(TEXT, br#"{"cancel":1}"#));
     socket.expect_close(1001);
+}
+
+#[test]
+fn a_stop_answers_the_open_requests_and_refuses_new_ones() {
+    // Eight of these reads at a time wait for 3 s, so together they outlast the test.
+    const N_READS: usize = 160;
+    let mut node = served();
+    Service::start(&node, "mail", &stateful());
+    publish(&node, &["ann"]);
+    let mut socket = Socket::open(&node, "");
+    let path = "/v1/services/mail/state?key=ann&after=users@0";
+    socket.send(&(0..N_READS).flat_map(|id| get(id, path)).collect::<Vec<_>>());
+    socket.send(&native(N_READS, "report", "mail", "{}"));
+    while socket.read().head["id"] != N_READS {}
+    node.end();
+    while socket.read().head["notice"] != "draining" {}
+
+    socket.send(&[post(1_000, EVENTS, EVENT), native(1_001, "publish", "users", EVENT)].concat());
+    for id in [1_000, 1_001] {
+        let response = repeat_with(|| socket.read()).find(|it| it.head["id"] == id).unwrap();
+        assert_eq!(response.body["code"], "T0126");
+    }
+    socket
+        .send(&(0..N_READS).flat_map(|id| message(&json!({"cancel": id}), "")).collect::<Vec<_>>());
+    let (_, close) = repeat_with(|| socket.read_frame()).find(|(kind, _)| *kind == CLOSE).unwrap();
+    assert!(close.starts_with(&1001_u16.to_be_bytes()));
 }

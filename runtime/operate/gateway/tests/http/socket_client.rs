@@ -52,6 +52,12 @@ pub(crate) fn get(id: usize, path: &str) -> Vec<u8> {
     message(&json!({"id": id, "method": "GET", "path": path}), "")
 }
 
+/// A native frame. `name` is the topic of a publish, and otherwise the service.
+pub(crate) fn native(id: usize, op: &str, name: &str, body: &str) -> Vec<u8> {
+    let field = if op == "publish" { "topic" } else { "service" };
+    message(&json!({"id": id, "op": op, field: name}), body)
+}
+
 impl Socket {
     /// Opens a socket with further `headers`.
     pub(crate) fn open(node: &Served, headers: &str) -> Self {
@@ -122,6 +128,14 @@ impl Socket {
     pub(crate) fn expect(&mut self, id: usize, status: u16) -> Value {
         let Message { head, body, .. } = self.read();
         assert_eq!(head, json!({"id": id, "status": status}), "{body}");
+        body
+    }
+
+    /// Reads the next message, which must be a push of this subscription, and returns its body.
+    #[track_caller]
+    pub(crate) fn pushed(&mut self, id: usize) -> Value {
+        let Message { head, body, .. } = self.read();
+        assert_eq!(head, json!({"push": id}), "{body}");
         body
     }
 
