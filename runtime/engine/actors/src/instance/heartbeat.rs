@@ -78,6 +78,7 @@ pub fn report(instance: &ProcessHandle, program: Program, is_ready: bool) -> Ins
         started_ms: instance.wall_ms().saturating_sub(millis(instance.uptime())),
         is_ready,
         is_draining: condition.is_draining(),
+        silent_ms: None,
         services: instance.service_summaries(),
         publishers: instance.catalog().topics.publishers(),
         last_error: condition.last_error(),

@@ -80,6 +80,8 @@ pub struct InstanceReport {
     /// Whether `/readyz` succeeds.
     pub is_ready: bool,
     pub is_draining: bool,
+    /// How long a hosted instance's client has been silent, if that is abnormal.
+    pub silent_ms: Option<u64>,
     /// The services, by group.
     pub services: BTreeMap<String, ServiceSummary>,
     /// The services that have published, by topic.

@@ -1,5 +1,6 @@
 //! The problems of service instances. Instances with the same cause share one problem.
 
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
 
 use tidings_api::{
@@ -26,17 +27,18 @@ pub(super) fn of_instances(
     let (lost, linked): (Vec<_>, Vec<_>) = wanted.partition(|it| it.state == InstanceState::Lost);
     let mut problems = troubled_services(&linked, groups);
     problems.extend(lost_instances(&lost));
+    problems.extend(silent_instances(&linked));
     problems.extend(closed_ports(nodes).filter(|_| !instances.is_empty()));
     problems
 }
 
 /// One problem for each credential.
 fn lost_instances(lost: &[&InstanceInfo]) -> Vec<ProblemInfo> {
-    let mut by_credential = BTreeMap::<&str, Vec<&str>>::new();
+    let mut by_credential = BTreeMap::<&str, Vec<String>>::new();
     for instance in lost {
-        by_credential.entry(&instance.credential).or_default().push(&instance.id);
+        by_credential.entry(&instance.credential).or_default().push(with_process(instance));
     }
-    let describe = |(credential, ids): (&str, Vec<&str>)| {
+    let describe = |(credential, ids): (&str, Vec<String>)| {
         let n_lost = count(ids.len() as u64, "instance", "instances");
         ProblemInfo {
             detail: format!(
@@ -55,6 +57,39 @@ fn lost_instances(lost: &[&InstanceInfo]) -> Vec<ProblemInfo> {
         }
     };
     by_credential.into_iter().map(describe).collect()
+}
+
+/// One problem for the instances that run the same services.
+fn silent_instances(instances: &[&InstanceInfo]) -> Vec<ProblemInfo> {
+    let mut by_services = BTreeMap::<Vec<&str>, Vec<String>>::new();
+    for instance in instances.iter().filter(|it| !it.joined_services.is_empty()) {
+        let Some(silent_ms) = instance.silent_ms else { continue };
+        let services = instance.joined_services.iter().map(|it| service_of(it).0).collect();
+        let text = format!("{} for {} s", with_process(instance), silent_ms / 1_000);
+        by_services.entry(services).or_default().push(text);
+    }
+    let mut problems = Vec::new();
+    for (services, silent) in by_services {
+        let n_silent = count(silent.len() as u64, "silent instance", "silent instances");
+        let title = format!("{n_silent} of {}", names(&services));
+        problems.push(ProblemInfo {
+            detail: format!(
+                "No heartbeat from {}. The machine is down or cut off, or a handler blocks the whole process. \
+                 Its jobs move to other instances once their lease and their handler's max_silence have passed.",
+                names(&silent)
+            ),
+            base_service: services.first().map(|&it| it.to_owned()),
+            command: COMMAND.to_owned(),
+            ..problem(Severity::Warning, ProblemKind::InstanceSilent, title)
+        });
+    }
+    problems
+}
+
+/// The instance's ID, with its host and pid if it has reported them.
+fn with_process(instance: &InstanceInfo) -> String {
+    let InstanceInfo { id, host, pid, .. } = instance;
+    if host.is_empty() { id.clone() } else { format!("{id} (pid {pid} on {host})") }
 }
 
 /// A service that is in trouble in some instances of one credential. The reports of another credential are kept
@@ -122,7 +157,7 @@ fn closed_ports(nodes: &[NodeInfo]) -> Option<ProblemInfo> {
     })
 }
 
-fn names(all: &[&str]) -> String {
+fn names(all: &[impl Borrow<str>]) -> String {
     match all.split_at_checked(NAMES_MAX) {
         Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
         _ => all.join(", "),
