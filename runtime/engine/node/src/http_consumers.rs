@@ -8,52 +8,70 @@
 //!
 //! The node that gets a client's request hosts an instance for it, and that instance joins the group as an ordinary
 //! member. So order, routing, retries, limits, state and changes of the leader work as for a Rust service.
+//!
+//! Each leased event has a [`Token`]. A client that reconnects presents its tokens, and its newest host
+//! [claims](tidings_types::claim) the events that nobody else has taken.
 
-mod client_stall;
+mod attempts;
+mod claims;
 mod client_worker;
 mod demand;
-mod hand_over;
+mod doorbell;
+mod error;
 mod hosted_instance;
 mod joining;
+mod lease;
 mod lease_table;
 mod notice;
 mod plan;
+mod presence;
 mod request;
 mod resize;
 mod rules;
 mod run;
+mod service;
 mod service_task;
 mod spare_workers;
 mod steps;
+mod subscriber;
+mod subscription;
+mod token;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tidings_actors::error::CommandError;
-use tidings_api::{ClientState, CrashRequest};
-use tidings_link::instances::Secret;
-use tidings_state_machine::StateMachine;
-use tidings_types::hand_over::{ClientKey, HandedOverEvent};
-use tidings_types::id::{GroupId, NodeId};
+use tidings_api::ClientState;
+use tidings_types::claim::ClientKey;
+use tidings_types::id::NodeId;
 use tidings_types::limits::CALL_TIMEOUT;
 use tidings_types::name::{CredentialName, GroupName};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::sync::{OnceCell, oneshot, watch};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::handle::NodeHandle;
 use crate::http_consumers::hosted_instance::HostedInstance;
-use crate::http_consumers::request::{Reply, Request};
+use crate::http_consumers::lease_table::Requester;
+use crate::http_consumers::request::Request;
+use crate::http_consumers::service::{
+    DECISION_INTERVAL, DECISION_TIMEOUT, Generation, SharedService,
+};
+use crate::http_consumers::subscriber::Subscriber;
 
+pub use crate::http_consumers::attempts::{Attempts, NamedToken};
 pub use crate::http_consumers::demand::WORKERS_MAX;
+pub use crate::http_consumers::error::{LeaseError, WAITING_REQUESTS_MAX};
 pub use crate::http_consumers::hosted_instance::ClientIdentity;
 pub use crate::http_consumers::notice::{Notice, Notifier};
 pub use crate::http_consumers::plan::{Plan, PlannedHandler};
 pub use crate::http_consumers::request::{
-    Ack, Consumer, EventOutcome, Grant, GrantGuard, Hosting, Lease, LeaseError, LeaseId,
-    LeaseState, LeaseTerms, LeasedEvent, LeasedEventRef, Outcome, RequestNumber, RunningHandler,
-    WAITING_REQUESTS_MAX,
+    Ack, Consumer, EventOutcome, Grant, GrantGuard, HOLDING_MAX, Holding, Hosting, LeaseCall,
+    LeaseTerms, LeasedEvent, Outcome, Receipt, RunningHandler,
 };
+pub use crate::http_consumers::subscriber::Pulse;
+pub use crate::http_consumers::subscription::Subscription;
+pub use crate::http_consumers::token::Token;
 
 /// The requests that may be queued for one task: at least one for each connection.
 const QUEUED_REQUESTS_MAX: usize = 4_096;
@@ -66,17 +84,28 @@ pub struct Leases {
     step_requests: Arc<steps::StepRequests>,
 }
 
+/// The tasks of each group, oldest first.
 type Tasks = BTreeMap<GroupName, Vec<Task>>;
 
 /// The [task](service_task) of one consumer.
 #[derive(Clone, Debug)]
 struct Task {
-    id: u64,
-    consumer: Arc<Consumer>,
+    /// Random, so that it matches no token from before a restart.
+    id: u32,
+    service: Arc<SharedService>,
     /// The instance that the node hosts for the client. The consumers of one client share it, and it ends with the last
     /// of them.
-    instance: Arc<OnceCell<HostedInstance>>,
+    instance: Arc<OnceCell<Arc<HostedInstance>>>,
     queue: Sender<Request>,
+}
+
+/// A request whose consumer has joined its group, and whose tokens are decided.
+struct Admitted {
+    service: Arc<SharedService>,
+    /// `None` for a late request.
+    generation: Option<Generation>,
+    fenced: Vec<Token>,
+    has_claimed: bool,
 }
 
 impl Leases {
@@ -86,88 +115,52 @@ impl Leases {
 
     /// Waits for events of a group, which is created or subscribed to the topics if necessary.
     ///
-    /// The lease ends when the secret of its `holder` is no longer valid for its events. An operator has no secret.
-    /// The notices about the lease go to `notifier`.
-    ///
     /// # Errors
     /// No event was leased.
     pub async fn lease(
         &self,
         consumer: &Consumer,
-        crash: Option<&CrashRequest>,
-        terms: LeaseTerms,
+        call: &LeaseCall,
         hosting: Hosting,
-        holder: Option<&Secret>,
-        notifier: Option<&Notifier>,
     ) -> Result<Grant, LeaseError> {
-        let group = &consumer.group;
-        let until = Instant::now() + terms.wait;
-        if self.node.registry().read(|services| services.contains_key(group)) {
-            return Err(LeaseError::GroupOfService { group: group.clone() });
-        }
+        let until = Instant::now() + call.terms.wait;
         loop {
-            if let Some(refusal) = LeaseError::of_node(self.node.condition()) {
-                return Err(refusal);
-            }
+            let Admitted { service, generation, fenced, has_claimed } =
+                self.admit(consumer, call, hosting, until).await?;
+            let is_urgent = (has_claimed && !fenced.is_empty())
+                || (call.is_down() && call.terms.n_events_max > 0);
+            let generation = generation.filter(|_| !is_urgent);
             let terms =
-                LeaseTerms { wait: until.saturating_duration_since(Instant::now()), ..terms };
-            let request = |reply| Request::Lease {
-                terms,
-                crash: crash.cloned(),
-                holder: holder.cloned(),
-                notifier: notifier.cloned(),
-                reply,
-            };
-            let asked = ask(self.queue_of(consumer, hosting), group, request);
-            // Only a consumer that cannot join its group needs longer.
-            match timeout_at(until + CALL_TIMEOUT, asked)
-                .await
-                .map_err(|_| CommandError::NotProposed)?
-            {
-                // The request has reached a task that was ending.
-                Err(LeaseError::Ended) => {}
-                Err(LeaseError::HostedBy(_)) if hosting == Hosting::ThisNode => {}
-                result => return result,
+                LeaseTerms { wait: until.saturating_duration_since(Instant::now()), ..call.terms };
+            let (reply, result) = oneshot::channel();
+            let requester = Requester { reply, holder: call.holder.clone() };
+            service.turn(|service, now| service.wait(generation, requester, terms, now));
+            // Otherwise the request has reached a task that was ending.
+            if let Ok(grant) = result.await {
+                return Ok(Grant { fenced, ..grant? });
             }
         }
     }
 
-    /// Notes which events of a lease run in its client, for operators.
-    pub fn note_running(&self, lease: &LeaseId, handlers: Vec<RunningHandler>) {
-        let request = Request::Running { number: lease.number, handlers };
-        // If this fails, the next heartbeat has the news.
-        let _ = self.queue_of_lease(lease).map(|queue| queue.try_send(request).is_ok());
-    }
-
-    /// Ends a lease that its client has not got. Its events lose no attempt.
-    pub fn give_back(&self, lease: &LeaseId) {
-        drop(self.queue_of_lease(lease).map(|queue| GrantGuard::new(queue, lease.number)));
-    }
-
-    /// An open lease of this node.
+    /// Subscribes to the events of a group at this node, which replaces the client's earlier subscription. The call
+    /// must list the client's tokens.
     ///
     /// # Errors
-    /// [`LeaseError::Ended`] or [`LeaseError::HandedOver`] if this node has no such lease.
-    pub async fn find(&self, lease: &LeaseId) -> Result<Arc<Lease>, LeaseError> {
-        let request = |reply| Request::Find { number: lease.number, reply };
-        self.ask_about(lease, request).await
-    }
-
-    /// Takes outcomes, and extends a lease of this node. It returns before the outcomes are committed: the node
-    /// keeps them until then, also across a change of the leader.
-    ///
-    /// # Errors
-    /// No outcome was applied.
-    pub async fn report(
+    /// As for [`Self::lease`].
+    pub async fn subscribe(
         &self,
-        lease: &LeaseId,
-        outcomes: Vec<EventOutcome>,
-        holder: Option<&Secret>,
-    ) -> Result<LeaseState, LeaseError> {
-        let number = lease.number;
-        let holder = holder.cloned();
-        let request = |reply| Request::Report { number, outcomes, holder, reply };
-        self.ask_about(lease, request).await
+        consumer: &Consumer,
+        call: &LeaseCall,
+        notifier: Notifier,
+    ) -> Result<Subscription, LeaseError> {
+        let Admitted { service, generation, fenced, .. } =
+            self.admit(consumer, call, Hosting::ThisNode, Instant::now()).await?;
+        let n_events_max = if call.is_down() { 0 } else { call.terms.n_events_max };
+        let subscriber = Subscriber::new(LeaseTerms { n_events_max, ..call.terms }, notifier);
+        let pulse = subscriber.pulse.clone();
+        let wake = Arc::clone(&subscriber.wake);
+        service.turn(|service, _| service.subscribe(generation, subscriber));
+        Ok(Subscription { service, generation, fenced, pulse, wake })
     }
 
     /// Tells the consumers of a client at this node that it stops. Returns the other nodes that host it.
@@ -180,12 +173,11 @@ impl Leases {
         id: u64,
         state: ClientState,
     ) -> Result<Vec<NodeId>, CommandError> {
-        for Task { consumer, queue, .. } in self.tasks.borrow().values().flatten() {
-            // A client that drains still needs the events that were handed over.
-            let is_spared = consumer.only_resumes && state == ClientState::Draining;
-            if consumer.client.id == Some(id)
-                && consumer.client.credential == credential
-                && !is_spared
+        for Task { service, queue, .. } in self.tasks.borrow().values().flatten() {
+            let client = &service.consumer.client;
+            if client.id == Some(id)
+                && client.credential == credential
+                && service.turn(|service, now| service.note_stop(state, now)).is_none()
             {
                 // If this fails, the task ends when it has no more requests.
                 let _ = queue.try_send(Request::Stop(state));
@@ -193,40 +185,10 @@ impl Leases {
         }
         if state == ClientState::Stopped {
             let client = ClientKey::new(credential.as_ref(), id);
-            let is_its = move |_: GroupId, it: &HandedOverEvent| it.client == client;
-            self.node.core().spawn(hand_over::end(self.node.clone(), is_its));
+            self.node.core().spawn(joining::end_claims(self.node.clone(), client));
         }
         let hosts = joining::hosts(&self.node, credential, id).await?;
         Ok(hosts.into_iter().filter(|&host| host != self.node.id()).collect())
-    }
-
-    /// Whether the instances of a lease's node have left its group, so that other clients get its events. `false` if
-    /// no leader can tell.
-    pub async fn has_lost_node(&self, lease: &LeaseId) -> bool {
-        let LeaseId { node, group, .. } = lease.clone();
-        let has_left = move |state: &StateMachine| {
-            let members = state.group(&group).into_iter().flat_map(|group| group.members);
-            members
-                .filter_map(|member| state.instance(member.node)?.host)
-                .all(|host| host.node != node)
-        };
-        self.node.catch_up().await.is_ok() && self.node.read_state(has_left).await == Ok(true)
-    }
-
-    /// The error for a request to a lease that is no longer open. The lease may be of any node.
-    pub async fn why_ended(&self, lease: &LeaseId) -> LeaseError {
-        if hand_over::is_handed_over(&self.node, lease.number).await {
-            return LeaseError::HandedOver;
-        }
-        // A task that still runs has waited until this node knew of its hand-over.
-        if self.queue_of_lease(lease).is_ok() {
-            return LeaseError::Ended;
-        }
-        if let Err(error) = self.node.catch_up().await {
-            return error.into();
-        }
-        let is_handed_over = hand_over::is_handed_over(&self.node, lease.number).await;
-        if is_handed_over { LeaseError::HandedOver } else { LeaseError::Ended }
     }
 
     /// Waits until a draining node has no open lease. Returns at once if the node does not drain.
@@ -237,92 +199,101 @@ impl Leases {
         }
     }
 
-    /// Sends a request to the task of a lease, and waits for the reply.
-    async fn ask_about<T>(
-        &self,
-        lease: &LeaseId,
-        request: impl FnOnce(Reply<T>) -> Request,
-    ) -> Result<T, LeaseError> {
-        if let Ok(queue) = self.queue_of_lease(lease) {
-            let result = ask(queue, &lease.group, request).await;
-            if !matches!(result, Err(LeaseError::Ended)) {
-                return result;
-            }
-        }
-        Err(self.why_ended(lease).await)
-    }
-
-    fn queue_of_lease(&self, lease: &LeaseId) -> Result<Sender<Request>, LeaseError> {
-        let tasks = self.tasks.borrow();
-        let task = tasks.get(&lease.group).into_iter().flatten().find(|task| task.id == lease.task);
-        task.map(|task| task.queue.clone()).ok_or(LeaseError::Ended)
-    }
-
-    /// The queue of the consumer's task, which is started if the consumer has none.
-    fn queue_of(&self, consumer: &Consumer, hosting: Hosting) -> Sender<Request> {
-        let mut queue = None;
-        self.tasks.send_if_modified(|tasks| {
-            let found = tasks
-                .get(&consumer.group)
-                .into_iter()
-                .flatten()
-                .find(|it| *it.consumer == *consumer);
-            let found = found.map(|task| task.queue.clone());
-            queue = found.or_else(|| Some(self.start_task(consumer, hosting, tasks)));
-            false
-        });
-        queue.expect("the closure has run")
-    }
-
-    /// Starts the task of a consumer, and returns its queue. An instance has one plan for each group, so a client gets
-    /// a further instance for a further plan.
-    fn start_task(
+    /// Joins the consumer's group if necessary, and reclaims the call's tokens.
+    async fn admit(
         &self,
         consumer: &Consumer,
+        call: &LeaseCall,
         hosting: Hosting,
-        tasks: &mut Tasks,
-    ) -> Sender<Request> {
+        until: Instant,
+    ) -> Result<Admitted, LeaseError> {
+        if self.node.registry().read(|services| services.contains_key(&consumer.group)) {
+            return Err(LeaseError::GroupOfService { group: consumer.group.clone() });
+        }
+        let mut admitted = loop {
+            if let Some(refusal) = LeaseError::of_node(self.node.condition()) {
+                return Err(refusal);
+            }
+            let task = self.task_of(consumer, hosting);
+            let admitted = task.service.turn(|service, now| {
+                (!service.is_superseded).then(|| Admitted {
+                    service: Arc::clone(&task.service),
+                    generation: service.admit(call, now),
+                    fenced: Vec::new(),
+                    has_claimed: service.table.claims.has_undecided(),
+                })
+            });
+            if let Some(admitted) = admitted.flatten() {
+                break admitted;
+            }
+            let joined = timeout_at(until + CALL_TIMEOUT, task.join()).await;
+            match joined.map_err(|_| CommandError::NotProposed)? {
+                Err(LeaseError::HostedBy(_)) if hosting == Hosting::ThisNode => {}
+                result => result?,
+            }
+        };
+        if admitted.generation.is_none() {
+            // A client that never raises its sequence must not spin.
+            sleep(DECISION_INTERVAL).await;
+        } else if let Some(holding) = &call.holding {
+            let decided =
+                timeout(DECISION_TIMEOUT, admitted.service.decided(&holding.tokens)).await;
+            admitted.fenced = decided.map_err(|_| LeaseError::Undecided)??;
+        }
+        Ok(admitted)
+    }
+
+    /// The consumer's task, which is started if the consumer has none.
+    fn task_of(&self, consumer: &Consumer, hosting: Hosting) -> Task {
+        let mut task = None;
+        self.tasks.send_if_modified(|tasks| {
+            let mut of_group = tasks.get(&consumer.group).into_iter().flatten();
+            let found = of_group.find(|it| *it.service.consumer == *consumer).cloned();
+            task = found.or_else(|| Some(self.start_task(consumer, hosting, tasks)));
+            false
+        });
+        task.expect("the closure has run")
+    }
+
+    /// Starts the task of a consumer. An instance has one plan for each group, so a client gets a further instance for a
+    /// further plan.
+    fn start_task(&self, consumer: &Consumer, hosting: Hosting, tasks: &mut Tasks) -> Task {
         let of_group = tasks.get(&consumer.group).into_iter().flatten();
         let can_share = |task: &&Task| {
-            task.consumer.client == consumer.client
-                && task
-                    .instance
-                    .get()
-                    .is_none_or(|it| !it.has_ended() && !it.handle.condition().is_draining())
+            task.service.consumer.client == consumer.client
+                && task.instance.get().is_none_or(|it| it.takes_services())
                 && of_group.clone().all(|other| !Arc::ptr_eq(&other.instance, &task.instance))
         };
         let shared =
             tasks.values().flatten().find(can_share).map(|task| Arc::clone(&task.instance));
         let (queue, requests) = channel(QUEUED_REQUESTS_MAX);
         let task = Task {
-            id: getrandom::u64().expect("the node got random bytes at its start"),
-            consumer: Arc::new(consumer.clone()),
+            id: getrandom::u32().expect("the node got random bytes at its start"),
+            service: Arc::new(SharedService::new(Arc::new(consumer.clone()))),
             instance: shared.unwrap_or_default(),
-            queue: queue.clone(),
+            queue,
         };
         tasks.entry(consumer.group.clone()).or_default().push(task.clone());
-        self.node.core().spawn(self.clone().run_task(task, hosting, requests));
-        queue
+        self.node.core().spawn(self.clone().run_task(task.clone(), hosting, requests));
+        task
     }
 
     async fn run_task(self, task: Task, hosting: Hosting, mut requests: Receiver<Request>) {
-        let node = &self.node;
-        let Task { id, consumer, instance, queue } = &task;
-        let opened =
-            instance.get_or_try_init(|| joining::open(node, &consumer.client, hosting)).await;
+        let opened = task.open_instance(&self.node, hosting).await;
         if let Ok(hosted) = opened {
-            service_task::run(node, hosted, *id, queue, consumer, &mut requests).await;
+            service_task::run(&self.node, hosted, task.id, &task.service, &mut requests).await;
         }
+        let group = &task.service.consumer.group;
         self.tasks.send_modify(|tasks| {
-            let of_group = tasks.entry(consumer.group.clone()).or_default();
-            of_group.retain(|other| other.id != *id);
+            let of_group = tasks.entry(group.clone()).or_default();
+            of_group.retain(|other| !Arc::ptr_eq(&other.service, &task.service));
             if of_group.is_empty() {
-                tasks.remove(&consumer.group);
+                tasks.remove(group);
             }
         });
         requests.close();
         while let Some(request) = requests.recv().await {
-            if let (Request::Lease { reply, .. }, Err(error)) = (request, &opened) {
+            if let (Request::Join(reply), Err(error)) = (request, &opened) {
                 // This fails only if the client has disconnected.
                 let _ = reply.send(Err(error.clone()));
             }
@@ -330,15 +301,30 @@ impl Leases {
     }
 }
 
-/// Sends a request to a task, and waits for the reply; [`LeaseError::Ended`] if the task ends before it replies.
-async fn ask<T>(
-    queue: Sender<Request>,
-    group: &GroupName,
-    request: impl FnOnce(Reply<T>) -> Request,
-) -> Result<T, LeaseError> {
-    let (reply, result) = oneshot::channel();
-    if queue.try_send(request(reply)).is_err() && !queue.is_closed() {
-        return Err(LeaseError::TooManyRequests { group: group.clone() });
+impl Task {
+    /// Waits until the task has joined its group, or has ended.
+    async fn join(&self) -> Result<(), LeaseError> {
+        let (reply, result) = oneshot::channel();
+        if self.queue.try_send(Request::Join(reply)).is_err() && !self.queue.is_closed() {
+            return Err(LeaseError::TooManyRequests { group: self.service.consumer.group.clone() });
+        }
+        result.await.unwrap_or(Ok(()))
     }
-    result.await.unwrap_or(Err(LeaseError::Ended))
+
+    async fn open_instance(
+        &self,
+        node: &NodeHandle,
+        hosting: Hosting,
+    ) -> Result<&Arc<HostedInstance>, LeaseError> {
+        let consumer = &self.service.consumer;
+        // Behind a load balancer, the nodes would otherwise take the client from each other.
+        if hosting == Hosting::AnyNode
+            && let Some(member) = joining::responsible_member(node, consumer).await?
+            && member.host != node.id()
+        {
+            return Err(LeaseError::HostedBy(vec![member.host]));
+        }
+        let open = || async { joining::open(node, &consumer.client, hosting).await.map(Arc::new) };
+        self.instance.get_or_try_init(open).await
+    }
 }

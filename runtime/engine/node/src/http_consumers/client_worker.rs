@@ -27,11 +27,12 @@ use tidings_types::limits::{BATCH_STACK_TRACE_BYTES_MAX, BATCH_WORK};
 use tidings_types::offset::TopicOffset;
 use tidings_types::seam::SplitMix;
 use tidings_types::stack_trace::StackTrace;
-use tokio::sync::mpsc::UnboundedSender;
 
+use crate::http_consumers::doorbell::{Doorbell, News};
 use crate::http_consumers::request::{Consumer, LeasedEvent, Outcome, RunningHandler};
 use crate::http_consumers::rules::Rules;
 use crate::http_consumers::run::{LeasedRun, Step};
+use crate::http_consumers::token::{GrantPlace, Token, fingerprint};
 
 pub(super) struct ClientWorker {
     parts: WorkerParts,
@@ -45,36 +46,30 @@ pub(super) struct ClientWorker {
     spans: BTreeMap<usize, ProcessSpans>,
     /// The stack traces of the outcomes that wait for their turn, by position.
     stack_traces: BTreeMap<usize, StackTrace>,
-    cancelled: CancelledEvents,
 }
-
-/// The cancelled events of a worker that its task has yet to see.
-type CancelledEvents = Arc<Mutex<Vec<TopicOffset>>>;
 
 /// A batch that a worker could lend.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Offer {
+    pub(super) first: TopicOffset,
     pub(super) n_events: usize,
     pub(super) is_retry: bool,
 }
 
-/// Tells the task which worker has work: once for each batch, for each renewed member lease, and for each cancellation.
+/// Rings the doorbell once for each batch, for each renewed member lease, and for each cancellation.
 #[derive(Debug)]
-struct Doorbell {
+struct Ringer {
     worker: WorkerId,
-    task: UnboundedSender<WorkerId>,
-    cancelled: CancelledEvents,
+    doorbell: Arc<Doorbell>,
 }
 
-impl InboxOwner for Doorbell {
+impl InboxOwner for Ringer {
     fn notify(&self) {
-        // This fails only if the task has ended, and then the worker has stopped.
-        let _ = self.task.send(self.worker);
+        self.doorbell.ring(News::Ready(self.worker));
     }
 
     fn cancel(&self, events: &[TopicOffset]) {
-        self.cancelled.lock().extend_from_slice(events);
-        self.notify();
+        self.doorbell.ring(News::Cancelled(self.worker, events.to_vec()));
     }
 }
 
@@ -85,17 +80,12 @@ impl ClientWorker {
         consumer: Arc<Consumer>,
         group: GroupId,
         worker: WorkerId,
-        doorbell: UnboundedSender<WorkerId>,
+        doorbell: Arc<Doorbell>,
         seed: u64,
     ) -> Self {
         let pubsub = instance.pubsub();
         let inbox = Arc::new(WorkerInbox::new());
-        let cancelled = CancelledEvents::default();
-        inbox.worker_started(Doorbell {
-            worker,
-            task: doorbell,
-            cancelled: Arc::clone(&cancelled),
-        });
+        inbox.worker_started(Ringer { worker, doorbell });
         let parts = WorkerParts {
             worker,
             inbox: Arc::clone(&inbox),
@@ -133,7 +123,6 @@ impl ClientWorker {
             lent_at: Duration::ZERO,
             spans: BTreeMap::new(),
             stack_traces: BTreeMap::new(),
-            cancelled,
         }
     }
 
@@ -141,23 +130,27 @@ impl ClientWorker {
         self.status.clone()
     }
 
-    /// Takes the events that were cancelled since the last call.
-    pub(super) fn take_cancelled(&self) -> Vec<TopicOffset> {
-        mem::take(&mut *self.cancelled.lock())
-    }
-
     /// The batch that the worker could lend; `None` if its batch was recalled, or if the leader has not confirmed the
     /// instance as a member.
     pub(super) fn offer(&self, now: Duration) -> Option<Offer> {
         self.parts.inbox.with_batches(|batches| {
             let first = batches.peek().filter(|_| self.parts.member_lease.is_valid(now))?;
-            Some(Offer { n_events: batches.n_held(), is_retry: first.attempt > 1 })
+            Some(Offer {
+                first: first.address(),
+                n_events: batches.n_held(),
+                is_retry: first.attempt > 1,
+            })
         })
     }
 
     /// Takes the batch out of the inbox, and returns the events that need a handler. Further events return to the
     /// leader. Without such events, the batch has ended.
-    pub(super) fn lend(&mut self, n_events_max: usize, now: Duration) -> Vec<LeasedEvent> {
+    pub(super) fn lend(
+        &mut self,
+        first: GrantPlace,
+        n_events_max: usize,
+        now: Duration,
+    ) -> Vec<LeasedEvent> {
         let batches = self.parts.inbox.with_batches(mem::take);
         let rules = Rules { consumer: &self.consumer, parts: &self.parts };
         let mut leased = Vec::new();
@@ -165,26 +158,41 @@ impl ClientWorker {
         // The current key, its row until an event is leased with it, and whether its further events must return.
         let mut key = None;
         let mut row = None;
+        let mut hash = None;
+        let mut has_row = false;
         let mut is_blocked = false;
         let first_step = |delivery: &Delivery| {
             if key.replace(delivery.event.key_hash) != Some(delivery.event.key_hash) {
-                row = delivery.row.is_some().then(|| row_of(delivery));
+                has_row = delivery.row.is_some();
+                row = has_row.then(|| row_of(delivery));
+                hash = delivery.row.as_deref().map(|row| row_hash(row));
                 is_blocked = false;
             }
             let step = match rules.admit(delivery, row.as_ref()) {
                 _ if is_blocked || leased.len() == n_events_max => Step::Released,
                 Ok(topic) => {
-                    let is_last_attempt = rules.is_last_attempt(delivery, &topic);
-                    let delivery = delivery.clone();
-                    let row = row.take();
-                    let worker = self.parts.worker;
+                    let handler = self.consumer.plan.handler(&topic, delivery.event.kind()).ok();
+                    let row_hash = hash.take();
+                    let token = Token {
+                        client: self.consumer.token_client(),
+                        place: GrantPlace { idx: first.idx + leased.len() as u16, ..first },
+                        event: delivery.address(),
+                        key_hash: delivery.event.key_hash,
+                        attempt: delivery.attempt,
+                        epoch: delivery.epoch,
+                        fingerprint: fingerprint(self.parts.slot.group, delivery, row_hash),
+                        lacks_row: has_row && row_hash.is_none(),
+                    };
                     leased.push(LeasedEvent {
+                        token,
                         topic: topic.into(),
-                        delivery,
-                        row,
-                        worker,
+                        delivery: delivery.clone(),
+                        row: row.take(),
+                        worker: self.parts.worker,
                         position,
-                        is_last_attempt,
+                        is_last_attempt: delivery.given_up.is_none()
+                            && handler.is_some_and(|it| it.policy.is_last_attempt(delivery)),
+                        max_silence: handler.map_or(Duration::ZERO, |it| it.max_silence),
                     });
                     Step::Leased
                 }

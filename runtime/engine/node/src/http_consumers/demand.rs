@@ -1,14 +1,15 @@
 //! The demand of a consumer: its waiting requests, the workers that they need, and the time to answer a request.
 //!
-//! The leader gives batches only to workers. They exist only while requests wait or events are leased, so no event
-//! waits at a node for a client that is gone.
+//! The leader gives batches only to workers. They exist only while the client asks for events or has leased some, so no
+//! event waits at a node for a client that is gone.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use tidings_types::id::WorkerId;
 
-use crate::http_consumers::request::{LeaseTerms, WAITING_REQUESTS_MAX};
+use crate::http_consumers::error::WAITING_REQUESTS_MAX;
+use crate::http_consumers::request::LeaseTerms;
 use crate::http_consumers::resize::{Resize, SURPLUS_WAIT};
 use crate::http_consumers::spare_workers::SpareWorkers;
 
@@ -40,7 +41,9 @@ pub(super) struct Demand<R> {
     n_expected: usize,
     /// Since when there are more workers than needed.
     surplus_since: Option<Duration>,
-    spares: SpareWorkers,
+    pub(super) spares: SpareWorkers,
+    /// Whether a subscription takes events.
+    pub(super) is_subscribed: bool,
 }
 
 /// A request without a reply.
@@ -63,22 +66,17 @@ impl<R> Demand<R> {
             n_expected: usize::MAX,
             surplus_since: None,
             spares: SpareWorkers::default(),
+            is_subscribed: false,
         }
     }
 
-    /// The demand of a client that takes runs on this many workers, and resumes the events that were handed over.
-    pub(super) fn resuming(n_planned: usize) -> Self {
+    /// The demand of a client that takes runs on this many workers, and can claim events.
+    pub(super) fn with_spares(n_planned: usize) -> Self {
         Self { spares: SpareWorkers::enabled(), ..Self::new(Some(n_planned)) }
     }
 
-    /// The spare worker that has no event.
-    pub(super) const fn idle_spare(&self) -> Option<WorkerId> {
-        self.spares.idle()
-    }
-
-    /// Whether no request waits and no event is leased.
-    pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.busy.is_empty() && !self.spares.has_leases()
+    pub(super) fn has_requests(&self) -> bool {
+        !self.waiting.is_empty()
     }
 
     /// Queues a request. Returns its reply if too many requests wait.
@@ -93,6 +91,9 @@ impl<R> Demand<R> {
     /// Takes out the requests that have waited long enough, and the requests that `is_void` selects.
     pub(super) fn end_waits(&mut self, now: Duration, is_void: impl Fn(&R) -> bool) -> Vec<R> {
         let has_ended = |request: &Waiting<R>| request.until <= now || is_void(&request.reply);
+        if !self.waiting.iter().any(has_ended) {
+            return Vec::new();
+        }
         let ended: VecDeque<_>;
         (ended, self.waiting) = self.waiting.drain(..).partition(has_ended);
         ended.into_iter().map(|request| request.reply).collect()
@@ -100,7 +101,6 @@ impl<R> Demand<R> {
 
     /// Notes that a worker has a batch.
     pub(super) fn offer(&mut self, worker: WorkerId, now: Duration) {
-        self.spares.offer(worker, now);
         if self.idle.remove(&worker) {
             self.offers.push_back((worker, now));
         }
@@ -111,10 +111,8 @@ impl<R> Demand<R> {
     /// Single events arrive one by one, and the node cannot see the last one coming. So it waits briefly, but only for
     /// as many events as the request before has found.
     pub(super) fn next_request(&mut self, now: Duration) -> Option<Waiting<R>> {
-        if self.spares.oldest_offer().is_some() {
-            return self.waiting.pop_front();
-        }
-        let n_wanted = self.waiting.front()?.terms.n_events_max;
+        let idx = self.first_taker()?;
+        let n_wanted = self.waiting.get(idx)?.terms.n_events_max;
         let &(_, since) = self.offers.front()?;
         let may_fill =
             self.n_planned.is_none() && self.offers.len() < n_wanted.min(self.n_expected);
@@ -122,7 +120,7 @@ impl<R> Demand<R> {
             return None;
         }
         self.n_expected = self.offers.len();
-        self.waiting.pop_front()
+        self.waiting.remove(idx)
     }
 
     /// Lets a request continue to wait, because the workers had no event for it after all.
@@ -130,27 +128,37 @@ impl<R> Demand<R> {
         self.waiting.push_front(request);
     }
 
-    /// The next offer to take. Events that were handed over come first.
+    /// The index of the oldest request that takes events.
+    fn first_taker(&self) -> Option<usize> {
+        self.waiting.iter().position(|request| request.terms.n_events_max > 0)
+    }
+
+    /// The next offer to take.
     pub(super) fn oldest_offer(&self) -> Option<WorkerId> {
-        self.spares.oldest_offer().or_else(|| self.offers.front().map(|&(worker, _)| worker))
+        self.offers.front().map(|&(worker, _)| worker)
+    }
+
+    /// Since when the oldest offer has waited.
+    pub(super) fn offered_at(&self) -> Option<Duration> {
+        self.offers.front().map(|&(_, since)| since)
     }
 
     /// Takes the oldest offer. Its worker is busy until it is [freed](Self::free).
     pub(super) fn take_offer(&mut self) {
-        if !self.spares.take_offer() {
-            self.busy.extend(self.offers.pop_front().map(|(worker, _)| worker));
-        }
+        self.busy.extend(self.offers.pop_front().map(|(worker, _)| worker));
     }
 
     pub(super) fn free(&mut self, worker: WorkerId) {
-        self.spares.free(worker);
+        if worker.is_spare() {
+            self.spares.free(worker);
+        }
         self.overdue.remove(&worker);
         self.idle.extend(self.busy.take(&worker));
     }
 
     /// Notes that the handler of a busy worker goes on after its timeout.
     pub(super) fn set_overdue(&mut self, worker: WorkerId) {
-        if self.overdue.len() < OVERDUE_MAX && self.n_planned != Some(0) {
+        if self.overdue.len() < OVERDUE_MAX {
             self.overdue.insert(worker);
         }
     }
@@ -160,8 +168,12 @@ impl<R> Demand<R> {
         let n_wanted: usize = self.waiting.iter().map(|request| request.terms.n_events_max).sum();
         let n_needed = self
             .n_planned
-            .filter(|_| n_wanted > 0)
-            .map(|n_planned| n_planned + self.overdue.len())
+            .filter(|_| n_wanted > 0 || self.is_subscribed)
+            .map(|n_planned| {
+                (n_planned + self.overdue.len())
+                    .saturating_sub(self.spares.n_busy())
+                    .max(self.busy.len())
+            })
             .unwrap_or(self.busy.len() + n_wanted)
             .min(WORKERS_MAX);
         let offering = self.offers.iter().map(|&(worker, _)| worker);
@@ -182,17 +194,16 @@ impl<R> Demand<R> {
             resize.removed = std::iter::from_fn(next).take(n_workers - n_needed).collect();
             self.surplus_since = None;
         }
-        self.spares.resize(now, &mut resize);
+        self.spares.resize(&mut resize);
         resize
     }
 
     /// When something is due, unless an input comes first.
     pub(super) fn wake_at(&self) -> Option<Duration> {
-        let fill =
-            self.waiting.front().and(self.offers.front()).map(|&(_, since)| since + FILL_WAIT);
+        let fill = self.first_taker().and(self.offered_at()).map(|since| since + FILL_WAIT);
         let surplus = self.surplus_since.map(|since| since + SURPLUS_WAIT);
         let waits = self.waiting.iter().map(|request| request.until);
-        waits.chain(fill).chain(surplus).chain(self.spares.wake_at()).min()
+        waits.chain(fill).chain(surplus).min()
     }
 }
 
@@ -202,8 +213,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
     const START: Duration = Duration::ZERO;
-    const TERMS: LeaseTerms =
-        LeaseTerms { n_events_max: 3, wait: SECOND, duration: SECOND, number: None };
+    const TERMS: LeaseTerms = LeaseTerms { n_events_max: 3, wait: SECOND, duration: SECOND };
     const WORKERS: [WorkerId; 3] = [WorkerId::new(0), WorkerId::new(1), WorkerId::new(2)];
 
     #[test]
@@ -242,7 +252,22 @@ mod tests {
         demand.free(WORKERS[1]);
         demand.resize(SECOND);
         assert_eq!(demand.resize(SECOND * 2).removed, [WORKERS[1]]);
-        assert!(demand.is_empty() && demand.wake_at().is_none());
+        assert!(!demand.has_requests() && demand.wake_at().is_none());
+    }
+
+    #[test]
+    fn a_reclaimed_job_occupies_a_planned_worker() {
+        let mut demand = Demand::with_spares(2);
+        demand.wait(0, LeaseTerms { n_events_max: 0, ..TERMS }, START).unwrap();
+        assert_eq!(demand.resize(START).added, [WorkerId::FIRST_SPARE]);
+        assert!(demand.spares.occupy(WorkerId::FIRST_SPARE));
+        demand.resize(START);
+        demand.is_subscribed = true;
+        assert_eq!(demand.resize(START).added, [WORKERS[0]]);
+        demand.offer(WORKERS[0], START);
+        assert!(demand.next_request(START).is_none(), "the request takes no events");
+        demand.free(WorkerId::FIRST_SPARE);
+        assert_eq!(demand.resize(START).added, [WORKERS[1]]);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! So the leader routes, limits, ejects and shows a client as it does a Rust instance.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -21,11 +22,12 @@ use tidings_types::id::{InstanceNonce, ProcessId};
 use tidings_types::layout::command::{Command, InstanceHost};
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, service_of};
-use tokio::sync::{oneshot, watch};
+use tidings_types::seam::millis;
+use tokio::sync::oneshot;
 use tracing::{debug, info};
 
 use crate::handle::NodeHandle;
-use crate::http_consumers::client_stall::ClientStall;
+use crate::http_consumers::presence::Presence;
 use crate::instances::FromInstance;
 use crate::instances::relay::RelayTransport;
 
@@ -49,9 +51,9 @@ pub struct ClientIdentity {
 #[derive(Debug)]
 pub(crate) struct HostedInstance {
     pub(crate) handle: ProcessHandle,
-    /// When its client has last sent a report, for any of its services.
-    pub(crate) reported_at: watch::Sender<Duration>,
-    stall: Mutex<ClientStall>,
+    presence: Arc<Mutex<Presence>>,
+    /// Whether the client has a newer instance, so that further services must not join through this one.
+    is_superseded: AtomicBool,
     /// Keeps the instance running until it is dropped. Its receiver is dropped if the instance ends first.
     is_needed: oneshot::Sender<()>,
 }
@@ -91,18 +93,24 @@ impl HostedInstance {
         info!(%instance, program = client.program.name, "hosting an instance that connects over HTTP");
 
         let (is_needed, dropped) = oneshot::channel();
-        node.core().spawn(run(node.clone(), actors, client, dropped));
-        Ok(Self {
-            handle,
-            reported_at: watch::Sender::default(),
-            stall: Mutex::default(),
-            is_needed,
-        })
+        let presence = Arc::<Mutex<Presence>>::default();
+        node.core().spawn(run(node.clone(), actors, client, Arc::clone(&presence), dropped));
+        Ok(Self { handle, presence, is_superseded: AtomicBool::new(false), is_needed })
     }
 
-    pub(crate) fn lock_stall(&self) -> MutexGuard<'_, ClientStall> {
-        // A panic of a consumer's task aborts the process.
-        self.stall.lock()
+    pub(super) fn presence(&self) -> MutexGuard<'_, Presence> {
+        self.presence.lock()
+    }
+
+    pub(super) fn set_superseded(&self) {
+        self.is_superseded.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether a further service of its client can use it.
+    pub(super) fn takes_services(&self) -> bool {
+        !self.has_ended()
+            && !self.handle.condition().is_draining()
+            && !self.is_superseded.load(Ordering::Relaxed)
     }
 
     /// Whether the leader has closed it, or it has lost its credential or a group. Its client needs a new instance.
@@ -128,6 +136,7 @@ async fn run(
     node: NodeHandle,
     actors: ProcessActors,
     client: ClientIdentity,
+    presence: Arc<Mutex<Presence>>,
     dropped: oneshot::Receiver<()>,
 ) {
     let process = actors.process().profile().id;
@@ -139,7 +148,7 @@ async fn run(
     tokio::select! {
         _ = drained => {}
         () = refused(&node, process) => {}
-        () = send_reports(actors.process(), &client) => {}
+        () = send_reports(actors.process(), &client, &presence) => {}
     }
     // Otherwise the leader closes it, because it has no link.
     if let Err(error) = node.pubsub().run(Command::CloseInstance { instance, incarnation }).await {
@@ -163,7 +172,11 @@ async fn refused(node: &NodeHandle, process: ProcessId) {
 }
 
 /// Tells operators how the instance is, and takes their restarts. It never returns.
-async fn send_reports(instance: &ProcessHandle, client: &ClientIdentity) {
+async fn send_reports(
+    instance: &ProcessHandle,
+    client: &ClientIdentity,
+    presence: &Mutex<Presence>,
+) {
     let works = |it: &ServiceStatus| it.shown().0 == SupervisorState::Running;
     loop {
         let is_ready = instance.registry().read(|services| {
@@ -173,7 +186,8 @@ async fn send_reports(instance: &ProcessHandle, client: &ClientIdentity) {
             !services.is_empty() && services.values().all(works) && client.services.iter().all(has)
         });
         let is_ready = is_ready && !instance.read_models().is_any_behind();
-        let report = heartbeat::report(instance, client.program.clone(), is_ready);
+        let mut report = heartbeat::report(instance, client.program.clone(), is_ready);
+        report.silent_ms = presence.lock().missed_for(instance.now()).map(millis);
         if let Err(error) = heartbeat::send(instance, report).await {
             debug!(%error, "heartbeat failed");
         }

@@ -51,7 +51,7 @@ pub struct PlannedHandler {
     pub policy: HandlerPolicy,
     pub is_batched: bool,
     /// How long it may keep its client from sending heartbeats.
-    pub stall: Duration,
+    pub max_silence: Duration,
     pub priority: Priority,
     /// Whether publishers may cancel its events.
     pub is_cancellable: bool,

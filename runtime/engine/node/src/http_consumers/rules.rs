@@ -72,12 +72,6 @@ impl Rules<'_> {
         Ok(topic)
     }
 
-    /// Whether an ordinary failure of this admitted event would use its last attempt.
-    pub(super) fn is_last_attempt(self, delivery: &Delivery, topic: &TopicName) -> bool {
-        let handler = self.consumer.plan.handler(topic, delivery.event.kind());
-        delivery.given_up.is_none() && handler.is_ok_and(|it| it.policy.is_last_attempt(delivery))
-    }
-
     fn check_state(self, delivery: &Delivery, row: Option<&Row>) -> Result<(), DeliveryResult> {
         let Some(known) = self.consumer.plan.state_version else { return Ok(()) };
         if delivery.event.key().is_empty() {

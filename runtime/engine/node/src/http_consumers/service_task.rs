@@ -1,58 +1,65 @@
-//! The task of a consumer, which takes the place of a supervisor: it joins the group, serves requests, and leaves.
+//! The task of a consumer, which takes the place of a supervisor: it joins the group, runs the timers, commits claims
+//! and crash reports, and leaves. Jobs do not pass through it.
 //!
-//! - Owns: the [`LeaseTable`] with its workers, and a share of the client's instance.
-//! - Receives from: HTTP requests, and the inboxes of its workers.
+//! - Owns: the lifetime of its [`SharedService`], and a share of the client's instance.
+//! - Receives from: the requests that arrive before it has joined, and its doorbell.
 //! - Supervised by: nothing. A panic aborts the process.
-//! - Hands its leases over when its node drains.
-//! - Loses when the process crashes: its leases. Their events are delivered again.
+//! - Loses when the process crashes: its leases. Their events are reclaimed or delivered again.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tidings_actors::actors::abort_on_panic::AbortOnPanic;
 use tidings_actors::cluster::GroupPosition;
+use tidings_actors::delivery::worker_inbox::WorkerInbox;
 use tidings_actors::error::CommandError;
 use tidings_actors::status::read_models::CatchUpRound;
-use tidings_actors::status::registry::{ServiceStatus, SupervisorState};
+use tidings_actors::status::registry::ServiceStatus;
 use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_actors::time::beat;
-use tidings_api::{ClientState, CrashRequest};
+use tidings_api::ClientState;
 use tidings_core::supervision::Strategy;
-use tidings_core::{Input, member};
-use tidings_types::id::{GroupId, WorkerId};
-use tidings_types::layout::acks::cut_message;
+use tidings_state_machine::StateMachine;
+use tidings_types::claim::Claim;
+use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
-use tokio::sync::mpsc::{Receiver, Sender, unbounded_channel};
-use tokio::time::{sleep, timeout};
+use tokio::sync::mpsc::Receiver;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::handle::NodeHandle;
+use crate::http_consumers::claims::{ClaimChanges, Claimant};
+use crate::http_consumers::doorbell::{Doorbell, News};
+use crate::http_consumers::error::LeaseError;
 use crate::http_consumers::hosted_instance::HostedInstance;
-use crate::http_consumers::lease_table::{LeaseTable, Membership, Requester};
-use crate::http_consumers::request::{Consumer, LeaseError, Request};
-use crate::http_consumers::{hand_over, joining};
+use crate::http_consumers::joining;
+use crate::http_consumers::lease::{GRACE_MIN, Lease};
+use crate::http_consumers::lease_table::Membership;
+use crate::http_consumers::request::{Consumer, Reply, Request};
+use crate::http_consumers::service::{DECISION_INTERVAL, LEAVE_AFTER, Service, SharedService};
 
-/// How long a consumer without requests and leases stays in its group. Joining costs entries in the log.
-const LEAVE_AFTER: Duration = Duration::from_secs(5);
 /// How often the task looks for expired leases, withdrawn permissions, disconnected clients and a drain.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a service without leases and claims checks whether its client has moved to another host.
+const IDLE_SYNC_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a read model waits for the position of its group.
 const POSITIONS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time without a request after which the read model of a client may be outdated. A client with workers always has
-/// a request waiting.
-const ABSENT_AFTER: Duration = Duration::from_secs(2);
+/// How long a draining node keeps its leases, so that short handlers can finish.
+const DRAIN_LEASES_FOR: Duration = Duration::from_millis(1_200);
+/// The time at the end of a drain that is reserved for committing claims.
+const COMMIT_TIME: Duration = Duration::from_secs(3);
 
 /// Serves a consumer until it has stopped or gone. A request that it drops looks for a new task.
 pub(super) async fn run(
     node: &NodeHandle,
-    hosted: &HostedInstance,
-    task: u64,
-    queue: &Sender<Request>,
-    consumer: &Arc<Consumer>,
+    hosted: &Arc<HostedInstance>,
+    task: u32,
+    service: &SharedService,
     requests: &mut Receiver<Request>,
 ) {
     let instance = &hosted.handle;
+    let consumer = &service.consumer;
     let name = &consumer.group;
     let declaration = consumer.plan.declaration();
     let status = ServiceStatus {
@@ -63,14 +70,33 @@ pub(super) async fn run(
     if consumer.plan.is_broadcast {
         instance.read_models().begin_join(name, instance.now());
     }
-    let is_restarted = Arc::<AtomicBool>::default();
-    let restart = Arc::clone(&is_restarted);
-    instance.registry().add(name.clone(), status, move || restart.store(true, Ordering::Relaxed));
-    if let Some((group, first)) = join(node, hosted, consumer, requests).await {
+    let doorbell = Arc::<Doorbell>::default();
+    let restart = Arc::clone(&doorbell);
+    instance.registry().add(name.clone(), status, move || restart.ring(News::Restarted));
+    if let Some((group, reply)) = join(node, hosted, consumer, requests).await {
         instance.registry().change(name, |status| status.group = Some(group));
         instance.read_models().end_join(name);
-        let member = Membership { node, instance, hosted, consumer, group, task, queue };
-        serve(&member, is_restarted, first, requests).await;
+        let member = Arc::new(Membership {
+            node: node.clone(),
+            hosted: Arc::clone(hosted),
+            consumer: Arc::clone(consumer),
+            group,
+            task,
+            doorbell,
+        });
+        service.open(Arc::clone(&member));
+        let _ = reply.send(Ok(()));
+        let mut task = ServiceTask {
+            member: &member,
+            service,
+            sync_at: Duration::ZERO,
+            drains_since: None,
+            has_moved: false,
+            goal: None,
+            was_behind: consumer.plan.is_broadcast,
+        };
+        task.serve(requests).await;
+        task.leave().await;
     }
     instance.registry().remove(name);
     instance.read_models().remove(name);
@@ -82,7 +108,7 @@ async fn join(
     hosted: &HostedInstance,
     consumer: &Consumer,
     requests: &mut Receiver<Request>,
-) -> Option<(GroupId, Request)> {
+) -> Option<(GroupId, Reply<()>)> {
     let instance = &hosted.handle;
     let mut asked_at = hosted.handle.now();
     while instance.now() < asked_at + LEAVE_AFTER
@@ -90,15 +116,15 @@ async fn join(
         && !hosted.has_ended()
     {
         let Ok(request) = timeout(CHECK_INTERVAL, requests.recv()).await else { continue };
-        let Request::Lease { terms, crash, holder, notifier, reply } = request? else {
-            return None;
-        };
+        let Request::Join(reply) = request? else { return None };
         if reply.is_closed() {
             continue;
         }
         match joining::join(node, instance, consumer).await {
-            Ok(group) => {
-                return Some((group, Request::Lease { terms, crash, holder, notifier, reply }));
+            Ok(Some(group)) => return Some((group, reply)),
+            Ok(None) => {
+                hosted.set_superseded();
+                return None;
             }
             Err(error) => {
                 instance
@@ -113,96 +139,19 @@ async fn join(
     None
 }
 
-async fn serve(
-    member: &Membership<'_>,
-    is_restarted: Arc<AtomicBool>,
-    first: Request,
-    requests: &mut Receiver<Request>,
-) {
-    let &Membership { node, instance, hosted, consumer, group, .. } = member;
-    let (doorbell, mut rung) = unbounded_channel();
-    let mut service = Service {
-        member,
-        table: LeaseTable::new(member, doorbell),
-        n_removals: instance.catalog().groups.n_removals(group),
-        is_restarted,
-        stop: None,
-        hand_over: HandOver::NotNeeded,
-        goal: None,
-        was_behind: consumer.plan.is_broadcast,
-        waits_until: instance.now(),
-    };
-    let mut inputs = vec![first];
-    let mut ready = Vec::new();
-    let mut used_at = instance.now();
-    let mut check_at = instance.now();
-    let is_idle = loop {
-        let now = instance.now();
-        // The requests of a client that drains must not keep it draining for ever.
-        let is_used = !service.table.is_empty() || (!inputs.is_empty() && service.stop.is_none());
-        used_at = if is_used { now } else { used_at };
-        service.turn(inputs.drain(..), ready.drain(..), now);
-        let is_drained =
-            LeaseError::of_node(node.condition()).is_some() && service.table.is_empty();
-        if is_drained || hosted.has_ended() || service.stop == Some(ClientState::Stopped) {
-            break false;
-        } else if now >= used_at + LEAVE_AFTER {
-            break true;
-        } else if now >= check_at {
-            // While this node was suspended, it could read no heartbeat.
-            service.table.extend_leases(now.saturating_sub(check_at + CHECK_INTERVAL));
-            check_at = beat::next(now, CHECK_INTERVAL);
-            service.check(now).await;
-        }
-        let wake_at = service.table.wake_at().map_or(check_at, |at| at.min(check_at));
-        tokio::select! {
-            _ = requests.recv_many(&mut inputs, usize::MAX) => {}
-            _ = rung.recv_many(&mut ready, usize::MAX) => {}
-            () = sleep(wake_at.saturating_sub(now)) => {}
-        }
-        ready.extend(std::iter::from_fn(|| rung.try_recv().ok()));
-    };
-    service.drain();
-    service.table.close(instance.now());
-    if is_idle {
-        joining::leave_idle(node, instance, group).await;
-    }
-    if consumer.plan.is_broadcast {
-        node.core().spawn(joining::remove_own_group(
-            node.clone(),
-            consumer.group.clone(),
-            service.stop.is_some() && service.hand_over != HandOver::Done,
-        ));
-    }
-}
-
-/// A consumer that has joined its group.
-struct Service<'a> {
-    member: &'a Membership<'a>,
-    table: LeaseTable<'a>,
-    /// The removals of the instance from the group, as of the last step.
-    n_removals: u64,
-    /// Whether an operator has restarted the service since the last step, which ends all leases.
-    is_restarted: Arc<AtomicBool>,
-    /// The last step of the client's graceful stop.
-    stop: Option<ClientState>,
-    hand_over: HandOver,
+/// The task of a consumer that has joined its group.
+struct ServiceTask<'a> {
+    member: &'a Membership,
+    service: &'a SharedService,
+    /// When it reads the replicated state even without leases and claims.
+    sync_at: Duration,
+    /// Since when the node has been draining.
+    drains_since: Option<Duration>,
+    /// Whether the client continues at another instance.
+    has_moved: bool,
     goal: Option<Goal>,
     /// Whether it was a read model that is behind, as of the last check.
     was_behind: bool,
-    /// When the last request for events has stopped waiting, at the latest.
-    waits_until: Duration,
-}
-
-/// How far the hand-over of the leases has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum HandOver {
-    NotNeeded,
-    /// The node has drained since this time.
-    Pending(Duration),
-    Done,
-    /// The leases last until they end, or the node stops.
-    Refused,
 }
 
 /// The position of a read model at the start of a round. It has to reach the ends of these topics.
@@ -211,188 +160,271 @@ struct Goal {
     position: GroupPosition,
 }
 
-impl Service<'_> {
-    fn turn(
-        &mut self,
-        requests: impl Iterator<Item = Request>,
-        ready: impl Iterator<Item = WorkerId>,
+impl ServiceTask<'_> {
+    fn turn<R>(&self, change: impl FnOnce(&mut Service, Duration) -> R) -> R {
+        self.service.turn(change).expect("only its task closes a service")
+    }
+
+    async fn serve(&mut self, requests: &mut Receiver<Request>) {
+        let member = self.member;
+        let mut check_at = member.instance().now();
+        let mut timer = pin!(sleep(Duration::ZERO));
+        let mut timer_at = None;
+        loop {
+            let now = member.instance().now();
+            if now >= check_at {
+                let suspended_for = now.saturating_sub(check_at + CHECK_INTERVAL);
+                check_at = beat::next(now, CHECK_INTERVAL);
+                self.check(suspended_for, now).await;
+            } else if self.turn(|service, _| service.table.claims.is_dirty()) {
+                self.sync(now).await;
+            }
+            let Some(wake_at) = self.turn(|service, now| self.next_wake(service, check_at, now))
+            else {
+                return;
+            };
+            if timer_at.replace(wake_at) != Some(wake_at) {
+                timer
+                    .as_mut()
+                    .reset(Instant::now() + wake_at.saturating_sub(member.instance().now()));
+            }
+            tokio::select! {
+                () = member.doorbell.task.notified() => {}
+                () = &mut timer => timer_at = None,
+                Some(request) = requests.recv() => match request {
+                    Request::Join(reply) => drop(reply.send(Ok(()))),
+                    Request::Stop(state) => self.turn(|service, now| service.note_stop(state, now)),
+                },
+            }
+        }
+    }
+
+    /// When the task has work again; `None` if it should end.
+    fn next_wake(
+        &self,
+        service: &mut Service,
+        check_at: Duration,
         now: Duration,
-    ) {
-        let _guard = AbortOnPanic { actor: "leases" };
-        // After a removal from the group, other members get the leased events. Their client must learn that.
-        let n_removals = self.member.instance.catalog().groups.n_removals(self.member.group);
-        let is_removed = std::mem::replace(&mut self.n_removals, n_removals) != n_removals;
-        if self.is_restarted.swap(false, Ordering::Relaxed) || is_removed {
-            self.table.release_all(now);
+    ) -> Option<Duration> {
+        let Membership { node, hosted, .. } = self.member;
+        let is_drained =
+            LeaseError::of_node(node.condition()).is_some() && !service.table.has_leases();
+        let has_stopped = service.stop == Some(ClientState::Stopped);
+        if is_drained || has_stopped || self.has_moved || hosted.has_ended() || service.is_idle(now)
+        {
+            return None;
         }
-        ready.for_each(|worker| self.table.offer(worker, now));
-        requests.for_each(|request| self.take(request, now));
-        if self.stop.is_some() {
-            self.table.end_waits(None, now);
-        } else if let Some(refusal) = LeaseError::of_node(self.member.node.condition()) {
-            self.table.end_waits(Some(&refusal), now);
+        let mut wake_at = service.table.demand.wake_at().map_or(check_at, |at| at.min(check_at));
+        if service.table.claims.has_undecided() {
+            wake_at = wake_at.min(now + DECISION_INTERVAL);
         }
-        self.table.advance(now);
+        service.task_wakes_at = wake_at;
+        Some(wake_at)
     }
 
-    /// Handles one request. A reply fails only if its client has disconnected.
-    fn take(&mut self, request: Request, now: Duration) {
-        let Membership { instance, hosted, consumer, .. } = self.member;
-        hosted.lock_stall().note_request(now);
-        match request {
-            Request::Lease { terms, crash, holder, notifier, reply } => {
-                let plan = &consumer.plan;
-                let was_absent = plan.workers.is_some() && now > self.waits_until + ABSENT_AFTER;
-                if plan.is_broadcast && was_absent {
-                    instance.read_models().fall_behind(now);
-                }
-                self.waits_until = now + terms.wait;
-                self.show_health(crash.as_ref(), now);
-                if let Some(number) = terms.number {
-                    self.table.end_abandoned(number.abandoned(), now);
-                }
-                if crash.is_some_and(|crash| crash.is_down) {
-                    let _ = reply.send(Ok(self.table.answer(None)));
-                } else {
-                    let request_number = terms.number.map(|number| number.own);
-                    let requester = Requester { reply, holder, notifier, request_number };
-                    self.table.wait(requester, terms, now);
-                }
-            }
-            Request::Running { number, handlers } => self.table.note_running(number, handlers, now),
-            Request::Find { number, reply } => drop(reply.send(self.table.find(number))),
-            Request::Report { number, outcomes, holder, reply } => {
-                hosted.reported_at.send_replace(now);
-                drop(reply.send(self.table.report(number, holder, outcomes, now)));
-            }
-            Request::Steps { access, reply } => {
-                hosted.reported_at.send_replace(now);
-                drop(reply.send(self.table.access_steps(access, now)));
-            }
-            Request::GiveBack { number } => self.table.give_back(number, now),
-            Request::Stop(state) => {
-                self.drain();
-                self.stop = Some(state);
-                instance.condition().set_draining();
-            }
+    async fn leave(self) {
+        let Membership { node, consumer, group, .. } = self.member;
+        let instance = self.member.instance();
+        let Some(mut service) = self.service.close() else { return };
+        let now = instance.now();
+        let is_idle = service.is_idle(now);
+        let has_stopped = service.stop.is_some() && !self.has_moved;
+        service.drain(now);
+        service.end_subscription();
+        service.table.close(now);
+        if is_idle {
+            joining::leave_idle(node, instance, *group).await;
+        }
+        if consumer.plan.is_broadcast {
+            node.core().spawn(joining::remove_own_group(
+                node.clone(),
+                consumer.group.clone(),
+                has_stopped,
+            ));
         }
     }
 
-    /// Shows the health that the client has reported. The client supervises its own resources and tasks, and operators
-    /// see them like the children of a supervisor.
-    fn show_health(&self, crash: Option<&CrashRequest>, now: Duration) {
-        let Membership { instance, consumer, .. } = self.member;
-        let state = match crash {
-            _ if self.stop.is_some() || consumer.only_resumes => SupervisorState::Draining,
-            Some(CrashRequest { is_down: true, .. }) => SupervisorState::Restarting,
-            _ => SupervisorState::Running,
-        };
-        instance.registry().change(&consumer.group, |status| {
-            status.set_state(state, now);
-            status.reason = crash.map(|crash| cut_message(&crash.reason).to_owned());
+    async fn check(&mut self, suspended_for: Duration, now: Duration) {
+        let has_work = self.turn(|service, _| {
+            // While this node was suspended, it could read no heartbeat.
+            for lease in service.table.leases_mut() {
+                lease.expires_at += suspended_for;
+            }
+            service.table.has_leases() || service.table.claims.is_dirty()
         });
-    }
-
-    /// Begins to drain the service. The leader delivers nothing more, and the instance leaves the group once its
-    /// outcomes are committed.
-    fn drain(&self) {
-        let &Membership { instance, consumer, group, .. } = self.member;
-        if self.stop.is_none() {
-            instance.pubsub().tell(Input::Member(member::Input::ServiceDraining { group }));
-            instance.registry().change(&consumer.group, |it| {
-                it.set_state(SupervisorState::Draining, instance.now())
-            });
+        // This comes first, because a client that has moved has not crashed.
+        if has_work || now >= self.sync_at {
+            self.sync(now).await;
+        }
+        if self.has_moved {
+            return;
+        }
+        let expired = self.turn(|service, _| service.check(now));
+        if !expired.is_empty() {
+            self.report_crash(&expired, now).await;
+            self.turn(|service, now| service.table.expire(&expired, now));
+        }
+        if self.member.consumer.plan.is_broadcast {
+            self.check_read_model().await;
+        }
+        if self.member.node.condition().is_draining() {
+            self.check_drain(now).await;
         }
     }
 
-    async fn check(&mut self, now: Duration) {
-        let Membership { instance, consumer, .. } = self.member;
-        let is_behind = || instance.read_models().behind_since(&consumer.group).is_some();
-        let was_behind = self.was_behind || is_behind();
-        self.table.excuse_stall(now);
-        self.report_crash(now).await;
-        self.follow_catch_up().await;
-        self.hand_over_if_due(now).await;
-        let _guard = AbortOnPanic { actor: "leases" };
-        self.table.expire(now);
-        self.table.release_forbidden(now);
-        // The client learns at once that its read model has caught up, or has fallen behind.
-        let is_behind = is_behind();
-        if is_behind != self.was_behind || is_behind != was_behind {
-            self.table.end_waits(None, now);
+    /// Reports the crash of a client to the log. If a client with workers lets a lease expire, any open event may be the
+    /// cause. The log must know that before these events return, so that they are delivered alone.
+    async fn report_crash(&self, expired: &[Lease], now: Duration) {
+        let Membership { node, hosted, consumer, .. } = self.member;
+        let instance = self.member.instance();
+        let client = consumer.client_key();
+        let events = self.turn(|service, _| service.table.crash_suspects(expired));
+        if events.is_empty() || client.is_none() {
+            return;
         }
-        self.was_behind = is_behind;
-    }
-
-    /// Reports the crash of a client to the log. If a client with workers lets a lease expire, it has crashed, and any
-    /// open event may be the cause. The log must know that before these events return, so that they are delivered
-    /// alone.
-    async fn report_crash(&self, now: Duration) {
-        let Membership { node, instance, consumer, .. } = self.member;
-        let events = self.table.crash_suspects(*self.member.hosted.reported_at.borrow(), now);
+        hosted.presence().note_missed();
         // Without a leader, the reports of a healthy client may have failed. A client that stops blames no event.
-        if events.is_empty()
-            || consumer.plan.workers.is_none()
-            || self.stop.is_some()
-            || !instance.member_lease().is_valid(now)
+        if self.turn(|service, _| service.stop.is_some()) || !instance.member_lease().is_valid(now)
         {
             return;
         }
         let message = format!("instance {} has crashed or lost its connection", instance.id());
         node.note_incident(IncidentKind::InstanceLost, Some(consumer.group.as_str()), message);
-        if let Err(error) =
-            node.pubsub().run(Command::ReportCrash { events, may_be_late: false }).await
-        {
+        let command = Command::ReportCrash { events, may_be_late: false, client };
+        if let Err(error) = node.pubsub().run(command).await {
             warn!(service = %consumer.group, %error, "reporting the crash of an instance failed");
         }
     }
 
-    /// Hands the leases of a draining node over to the next instance of their client. The log must know that before
-    /// their events return. No report is taken meanwhile, so the events stay as they are described.
-    async fn hand_over_if_due(&mut self, now: Duration) {
-        let &Membership { node, hosted, consumer, group, .. } = self.member;
-        if self.hand_over == HandOver::NotNeeded && node.condition().is_draining() {
-            self.hand_over = HandOver::Pending(now);
+    /// Gives way to a newer instance of the client, or else brings the replicated claims up to date.
+    async fn sync(&mut self, now: Duration) {
+        let Some(claimant) = self.member.claimant() else { return };
+        if let Err(error) = Box::pin(self.try_sync(claimant, now)).await {
+            warn!(service = %self.member.consumer.group, %error, "updating claims failed");
+            sleep(CHECK_INTERVAL).await;
         }
-        let HandOver::Pending(since) = self.hand_over else { return };
-        let Some(client) = consumer.resuming_client() else { return };
-        // The leases of a client that has crashed expire much sooner than a hand-over would.
-        let has_gone = hosted.lock_stall().is_disconnected();
-        let is_busy = hand_over::runs_handlers(node);
-        if has_gone
-            || !hand_over::is_due(now.saturating_sub(since), node.parts.drain_timeout, is_busy)
-        {
-            return;
+    }
+
+    async fn try_sync(&mut self, claimant: Claimant, now: Duration) -> Result<(), CommandError> {
+        let Membership { node, hosted, consumer, .. } = self.member;
+        let group = self.member.group;
+        let own = Arc::clone(consumer);
+        let read = move |state: &StateMachine| {
+            let claims = state.groups().claims(group).filter(|it| it.client == claimant.client);
+            let claims: BTreeMap<_, _> = claims.map(|it| (it.event, *it)).collect();
+            let credential = own.client.credential.as_ref();
+            (joining::members(state, group, credential, own.token_client().id), claims)
+        };
+        let Ok((members, claims)) = node.read_state(read).await else { return Ok(()) };
+        if members.iter().any(|it| it.opened > claimant.instance.incarnation) {
+            hosted.set_superseded();
+            self.has_moved = true;
+            self.turn(|service, now| {
+                service.is_superseded = true;
+                service.end_requests(None, now);
+            });
+            return self.keep_events(claimant).await;
         }
-        let events = self.table.events_to_hand_over(client);
-        let n_events = events.len();
-        if n_events == 0 {
-            return;
+        // An older instance may still keep events that the client never got.
+        self.sync_at = if members.len() > 1 { now } else { beat::next(now, IDLE_SYNC_INTERVAL) };
+        if self.turn(|service, _| {
+            service.is_draining && service.stop.is_some() && service.table.claims.has_undecided()
+        }) {
+            // A stopping client still finishes its jobs, but a draining member gets no deliveries.
+            hosted.handle.pubsub().join_group(group, consumer.declaration()).await?;
+            self.turn(|service, _| service.is_draining = false);
+            return Ok(());
         }
-        // Otherwise the leader would return the events to this instance.
-        self.drain();
-        match node.run(Command::HandOver { group, events }).await {
-            Ok(_) => {
-                let _guard = AbortOnPanic { actor: "leases" };
-                info!(service = %consumer.group, n_events, "handed running events over");
-                self.table.handed_over(now);
-                self.hand_over = HandOver::Done;
+        let is_member = members.iter().any(|it| it.opened == claimant.instance.incarnation);
+        let ClaimChanges { start, end } = self.turn(|service, now| {
+            if !is_member {
+                service.table.claims.note_removal();
             }
-            Err(error) => {
-                warn!(service = %consumer.group, %error, "handing running events over failed");
-                if matches!(error, CommandError::Refused(_)) {
-                    self.hand_over = HandOver::Refused;
+            service.table.claims.reconcile(claimant, &claims, now)
+        });
+        if is_member && !start.is_empty() {
+            match node.run(Command::Claim { group, claims: start.clone() }).await {
+                // Refused claims are missing from the state, like rejected ones.
+                Ok(_) | Err(CommandError::Refused(_)) => {}
+                Err(error) => return Err(error),
+            }
+            self.turn(|service, now| service.table.claims.note_committed(claimant, &start, now));
+        }
+        self.end_claims(end).await
+    }
+
+    /// Ends the leases of a draining node once that is due.
+    async fn check_drain(&mut self, now: Duration) {
+        let Membership { node, hosted, consumer, .. } = self.member;
+        let drained_for = now.saturating_sub(*self.drains_since.get_or_insert(now));
+        let Some(claimant) = self.member.claimant() else { return };
+        let has_gone = hosted.presence().is_disconnected();
+        if has_gone {
+            // Claims would hold a crashed client's keys for much longer.
+            self.turn(|service, now| {
+                for lease in service.table.leases_mut() {
+                    lease.expires_at = lease.expires_at.min(now + GRACE_MIN);
                 }
-            }
+            });
+        } else if drained_for >= lease_drain_time(node.parts.drain_timeout, runs_handlers(node))
+            && let Err(error) = self.keep_events(claimant).await
+        {
+            warn!(service = %consumer.group, %error, "keeping running events for their client failed");
+            // The leases continue until the next try.
+            self.drains_since = Some(now);
         }
+    }
+
+    /// Returns the open events to the leader, which keeps them for the client's next instance.
+    async fn keep_events(&mut self, claimant: Claimant) -> Result<(), CommandError> {
+        let Membership { node, consumer, group, .. } = self.member;
+        let mut claims = self.turn(|service, now| {
+            // Otherwise the leader would return the events to this instance.
+            service.drain(now);
+            if service.lists_tokens() { service.table.keep_claims(claimant) } else { Vec::new() }
+        });
+        if claims.is_empty() {
+            return Ok(());
+        }
+        node.run(Command::Claim { group: *group, claims: claims.clone() }).await?;
+        info!(service = %consumer.group, n_events = claims.len(), "kept running events for their client");
+        self.has_moved = true;
+        let open: BTreeSet<_> = self.turn(|service, now| {
+            let open = service.table.open_events().map(|it| it.token.event).collect();
+            service.drop_leases(|_, _| true, now);
+            open
+        });
+        // The other events were reported during the commit.
+        claims.retain(|it| !open.contains(&it.event));
+        self.end_claims(claims).await
+    }
+
+    async fn end_claims(&self, claims: Vec<Claim>) -> Result<(), CommandError> {
+        if !claims.is_empty() {
+            self.member.node.run(Command::EndClaims { group: self.member.group, claims }).await?;
+        }
+        Ok(())
+    }
+
+    async fn check_read_model(&mut self) {
+        let was_behind = self.was_behind || self.member.is_catching_up();
+        // A paused subscriber stays behind, so that it learns this before its next report is answered.
+        if !self.turn(|service, _| service.is_paused()) {
+            self.follow_catch_up().await;
+        }
+        let is_behind = self.member.is_catching_up();
+        if is_behind != self.was_behind || is_behind != was_behind {
+            self.turn(Service::announce_catch_up);
+        }
+        self.was_behind = is_behind;
     }
 
     /// Ends the round of a read model that has caught up.
     async fn follow_catch_up(&mut self) {
-        let Membership { node, instance, consumer, .. } = self.member;
-        let read_models = &instance.read_models();
+        let Membership { node, hosted, consumer, .. } = self.member;
+        let read_models = &hosted.handle.read_models();
         let Some(round) = read_models.round(&consumer.group) else { return };
-        // Without a leader, the RPC would hold up the requests of the client.
+        // Without a leader, the RPC would hold up the task's timers.
         let asked = timeout(POSITIONS_TIMEOUT, node.cluster().position(consumer.group.clone()));
         let Ok(Some(position)) = asked.await else { return };
         self.goal.take_if(|goal| goal.round != round);
@@ -400,5 +432,36 @@ impl Service<'_> {
         if position.has_reached(&goal.position) {
             read_models.end_round(&consumer.group, round, position.epoch);
         }
+    }
+}
+
+/// How long a draining node keeps the leases of a client that has not moved.
+///
+/// The node stops serving HTTP after its last lease, so it keeps them while its own handlers delay its restart.
+fn lease_drain_time(drain_timeout: Duration, is_busy: bool) -> Duration {
+    let half = drain_timeout / 2;
+    if is_busy { drain_timeout - COMMIT_TIME.min(half) } else { DRAIN_LEASES_FOR.min(half) }
+}
+
+/// Whether a handler of one of the node's own services runs.
+fn runs_handlers(node: &NodeHandle) -> bool {
+    let runs = |inbox: &WorkerInbox| inbox.with_batches(|batches| batches.running().is_some());
+    node.registry().read(|services| {
+        let children = services.values().flat_map(|service| &service.children);
+        children.filter_map(|child| child.inbox.as_deref()).any(runs)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leases_end_after_the_nodes_own_handlers_and_before_its_drain_timeout() {
+        let due_ms = |ms, is_busy| lease_drain_time(Duration::from_millis(ms), is_busy).as_millis();
+        assert_eq!(due_ms(600_000, false), 1_200);
+        assert_eq!(due_ms(600_000, true), 597_000);
+        assert_eq!(due_ms(2_000, false), 1_000);
+        assert_eq!(due_ms(2_000, true), 1_000);
     }
 }
