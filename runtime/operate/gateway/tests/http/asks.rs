@@ -116,7 +116,7 @@ fn a_large_ask_leaves_in_chunks_and_returns_in_pages() {
         let events = stock.lease_up_to(256);
         let reply = |it: &Leased<'_>| it.outcome(json!({"reply": it.event["data"]["sku"]}));
         let report = json!({"outcomes": events.iter().map(reply).collect::<Vec<_>>()});
-        assert_eq!(node.post(&events[0].lease_path, &report.to_string()).status, 200);
+        assert_eq!(node.post(&events[0].report_path, &report.to_string()).status, 200);
         n_handled += events.len();
     }
 
@@ -179,7 +179,10 @@ fn a_wrong_ask_is_refused_and_sends_no_request() {
     }
     let program = Person::new(&node, "program", "service", Some(("mail", "users")));
     let report = json!({"outcomes": [leased.outcome(asking(&[request("a")]))]}).to_string();
-    assert_eq!(program.ask(&node, &format!("POST {}", leased.lease_path), &report).code(), "T0218");
+    assert_eq!(
+        program.ask(&node, &format!("POST {}", leased.report_path), &report).code(),
+        "T0218"
+    );
 
     leased.report(asking(&[request("only")]));
     let asked = stock.lease();

@@ -3,17 +3,17 @@
 use serde_json::{Value, json};
 
 use crate::common::Served;
-use crate::leases::{LEASE, publish, wait_for_group};
+use crate::frames::Worker;
+use crate::leases::{LEASE, REPORT, ack, heartbeat, publish, wait_for_group};
 use crate::roles::Person;
 use crate::served;
-use crate::socket_client::{Socket, post};
 
 const CANCEL: &str = "/v1/services/mail/cancellations";
 const FIRST: &str = r#"{"topic":"users","offset":0}"#;
 
-fn lease_request(is_cancellable: bool, wait_ms: u64) -> String {
+fn lease_request(is_cancellable: bool) -> String {
     let handler = json!({"topic": "users", "type": "a.v1", "cancellable": is_cancellable});
-    json!({"plan": {"handlers": [handler]}, "wait_ms": wait_ms, "lease_ms": 600_000}).to_string()
+    json!({"plan": {"handlers": [handler]}, "wait_ms": 0, "lease_ms": 600_000}).to_string()
 }
 
 #[track_caller]
@@ -26,23 +26,22 @@ fn post_ok(node: &Served, path: &str, body: &str) -> Value {
 #[test]
 fn the_holder_of_a_cancelled_event_gets_a_notice_and_its_key_waits_for_its_report() {
     let node = served();
-    post_ok(&node, LEASE, &lease_request(false, 0));
+    post_ok(&node, LEASE, &lease_request(false));
     publish(&node, &["ann", "ann"]);
-    let mut socket = Socket::open(&node, "");
-    socket.send(&post(1, LEASE, &lease_request(false, 20_000)));
-    let grant = socket.expect(1, 200);
-    let path = format!("/v1/leases/{}", grant["lease"].as_str().unwrap());
+    let mut worker = Worker::subscribe(&node, "");
+    let event = worker.event();
+    let token = event["token"].as_str().unwrap();
 
     let done = json!({"outcome": "cancelled", "cancelled": 1, "was_running": true, "refused": 0});
     assert_eq!(post_ok(&node, CANCEL, FIRST), done);
-    assert_eq!(socket.read().head, json!({"notice": "cancel"}));
-    let heartbeat = post_ok(&node, &path, r#"{"outcomes":[]}"#);
-    assert_eq!(heartbeat["cancelled"], json!([{"topic": "users", "offset": 0}]));
-    assert_eq!(post_ok(&node, LEASE, &lease_request(false, 0))["events"], json!([]));
+    let notice = worker.socket.read();
+    assert_eq!(notice.head, json!({"notice": "cancel"}));
+    assert_eq!(notice.body, json!({"service": "mail", "token": token}));
+    assert_eq!(post_ok(&node, REPORT, &heartbeat(token))["cancelled"], json!([token]));
+    assert_eq!(post_ok(&node, LEASE, &lease_request(false))["events"], json!([]));
 
-    let ack = json!({"outcomes": [{"topic": "users", "offset": 0, "outcome": "ack"}]});
-    assert_eq!(post_ok(&node, &path, &ack.to_string())["cancelled"], Value::Null);
-    assert_eq!(post_ok(&node, LEASE, &lease_request(false, 20_000))["events"][0]["offset"], 1);
+    assert_eq!(post_ok(&node, REPORT, &ack(token))["cancelled"], Value::Null);
+    assert_eq!(worker.event()["offset"], 1);
     assert_eq!(post_ok(&node, CANCEL, FIRST)["outcome"], "cancelled");
     assert_eq!(node.post(CANCEL, r#"{"topic":"users","offset":9}"#).status, 404);
     let metrics = node.get("/metrics");
@@ -52,7 +51,7 @@ fn the_holder_of_a_cancelled_event_gets_a_notice_and_its_key_waits_for_its_repor
 #[test]
 fn a_publisher_cancels_only_the_events_of_a_cancellable_handler() {
     let node = served();
-    post_ok(&node, LEASE, &lease_request(false, 0));
+    post_ok(&node, LEASE, &lease_request(false));
     post_ok(&node, "/v1/services/mail/pause", "{}");
     publish(&node, &["ann", "ann", "bob"]);
     let web = Person::with(&node, "web", json!({"publish": ["users"]}));
@@ -70,7 +69,7 @@ fn a_publisher_cancels_only_the_events_of_a_cancellable_handler() {
         json!({"outcome": "too_late", "cancelled": 0, "was_running": false, "refused": 2});
     assert_eq!(cancel(&web, key).json(), refused);
 
-    post_ok(&node, LEASE, &lease_request(true, 0));
+    post_ok(&node, LEASE, &lease_request(true));
     assert_eq!(cancel(&web, r#"{"key":"ann","force":true}"#).status, 403);
     let spare = r#"{"key":"ann","except":{"topic":"users","offset":1}}"#;
     assert_eq!(cancel(&web, spare).json()["cancelled"], 1);

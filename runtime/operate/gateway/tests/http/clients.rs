@@ -5,9 +5,9 @@ use std::thread;
 use serde_json::{Value, json};
 
 use crate::common::{Served, pause};
-use crate::leases::{LEASE, publish, wait_for_group};
+use crate::leases::{LEASE, REPORT, publish, report, wait_for_group};
 use crate::roles::Person;
-use crate::{EVENTS, served};
+use crate::{EVENTS, served, steps};
 
 /// A client of the group `mail`, with the body of its requests.
 struct Client<'a> {
@@ -42,16 +42,12 @@ impl<'a> Client<'a> {
     #[track_caller]
     fn report(&self, lease: &Value, outcomes: impl IntoIterator<Item = (usize, Value)>) -> Value {
         let complete = |(idx, mut outcome): (usize, Value)| {
-            ["topic", "offset"]
-                .iter()
-                .for_each(|it| outcome[it] = lease["events"][idx][it].clone());
+            outcome["token"] = lease["events"][idx]["token"].clone();
             outcome["duration_us"] = 1.into();
             outcome
         };
         let body = json!({"outcomes": outcomes.into_iter().map(complete).collect::<Vec<_>>()});
-        let answer = self
-            .node
-            .post(&format!("/v1/leases/{}", lease["lease"].as_str().unwrap()), &body.to_string());
+        let answer = self.node.post(REPORT, &body.to_string());
         assert_eq!(answer.status, 200, "{}", answer.text());
         answer.json()
     }
@@ -89,8 +85,8 @@ fn column(lease: &Value, field: &str) -> Value {
 }
 
 #[track_caller]
-fn wait_for(node: &Served, path: &str, is_there: impl Fn(&Value) -> bool) {
-    let is_there = || is_there(&node.get(path).json());
+pub(crate) fn wait_for(node: &Served, path: &str, mut is_there: impl FnMut(&Value) -> bool) {
+    let mut is_there = || is_there(&node.get(path).json());
     assert!((0..6_000).any(|_| is_there() || pause()), "{}", node.get(path).text());
 }
 
@@ -160,36 +156,6 @@ fn a_service_that_its_credential_does_not_allow_is_a_problem() {
     });
 }
 
-/// The node that hosts the client cannot see that another node has lost its response. The lease would outlast the test.
-#[test]
-fn a_lease_whose_response_was_lost_ends_with_the_next_request_at_any_node() {
-    let nodes = Served::start_cluster();
-    let mut client = Client::new(&nodes[0], "mailer", json!({"workers": 2}));
-    client.ask();
-    client.body["wait_ms"] = 2_000.into();
-    let ask = |node: &Served, number: u64, unanswered_from: u64| {
-        let headers = format!(
-            "content-type: application/json\r\ntidings-request-number: {number}\r\n\
-             tidings-unanswered-from: {unanswered_from}\r\n"
-        );
-        let answer = node.ask("POST", LEASE, &headers, &client.body.to_string());
-        assert_eq!(answer.status, 200, "{}", answer.text());
-        answer.json()
-    };
-    let has_events = |grant: &Value| !events(grant).is_empty();
-    publish(&nodes[0], &["ann"]);
-    let lost = (100..130).map(|n| ask(&nodes[1], n, n)).find(has_events).unwrap();
-
-    let again = (200..230).map(|n| ask(&nodes[2], n, 100)).find(has_events).unwrap();
-    assert_ne!(again["lease"], lost["lease"]);
-    assert_eq!(column(&again, "attempt"), json!([1]));
-
-    // A request that was held up on its way must not end the lease of a later request.
-    assert!(!has_events(&ask(&nodes[1], 199, 100)));
-    client.report_all(&again, &ack());
-    wait_for_group(&nodes[0], "lag", &json!(0));
-}
-
 /// The client reports backwards, repeats a report, and acknowledges an event behind a failure.
 #[test]
 fn a_run_keeps_the_order_and_the_state_of_a_key_whatever_its_client_reports() {
@@ -201,9 +167,10 @@ fn a_run_keeps_the_order_and_the_state_of_a_key_whatever_its_client_reports() {
     assert_eq!(column(&lease, "state"), json!([{"version": 1}, null, null]));
     let set = |state: u64| json!({"outcome": "ack", "state": state});
     let forbidden = json!({"outcome": "ack", "state": 2, "emit": [{"topic": "a", "data": 1}]});
-    assert_eq!(client.report(&lease, [(2, set(3))])["open"], 2);
+    client.report(&lease, [(2, set(3))]);
     let answer = client.report(&lease, [(2, set(3)), (1, forbidden), (0, set(1))]);
-    assert_eq!([&answer["open"], &answer["refused"][0]["offset"]], [0, 13]);
+    assert_eq!(answer["refused"][0]["token"], lease["events"][1]["token"]);
+    assert_eq!(answer["fenced"], json!([lease["events"][2]["token"]]));
 
     for (offset, attempt, seen) in [(13, 2, 1), (14, 1, 2)] {
         let lease = client.lease();
@@ -420,9 +387,9 @@ fn the_opening_of_steps_takes_the_later_events_of_the_run_back() {
     publish(&node, &["ann", "ann", "bob"]);
     let lease = client.lease();
     assert_eq!(column(&lease, "offset"), json!([12, 13, 14]));
-    let path = format!("/v1/leases/{}/steps/open", lease["lease"].as_str().unwrap());
-    assert_eq!(node.post(&path, r#"{"topic":"users","offset":12}"#).json()["steps"], json!([]));
-    assert_eq!(client.report(&lease, [(1, ack())])["open"], 1, "this ack must not count");
+    let token = |idx: usize| lease["events"][idx]["token"].as_str().unwrap();
+    assert_eq!(steps::open(&node, token(0))["steps"], json!([]));
+    assert_eq!(node.post(REPORT, &report(token(1), ack())).status, 410, "this ack must not count");
 
     let other = Client::new(&node, "b", json!({"workers": 1})).lease();
     assert_eq!([column(&other, "offset"), column(&other, "attempt")], [json!([14]), json!([1])]);

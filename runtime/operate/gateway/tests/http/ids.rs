@@ -59,9 +59,8 @@ fn relay(node: &Served, topic: &str) -> Value {
         node.post("/v1/services/relay/lease", r#"{"topics":["jobs"],"wait_ms":30000}"#).json();
     let event = lease["events"][0].take();
     let emit = json!([{"topic": topic, "type": "a.v1", "data": 1}]);
-    let report = json!({"outcomes": [{"topic": "jobs", "offset": event["offset"], "outcome": "ack", "emit": emit}]});
-    let path = format!("/v1/leases/{}", lease["lease"].as_str().unwrap());
-    assert_eq!(node.post(&path, &report.to_string()).status, 200);
+    let report = json!({"outcomes": [{"token": event["token"], "outcome": "ack", "emit": emit}]});
+    assert_eq!(node.post("/v1/services/relay/report", &report.to_string()).status, 200);
     event
 }
 

@@ -12,6 +12,7 @@ use crate::common::{Answer, Served, pause};
 use crate::{EVENTS, served};
 
 pub(crate) const LEASE: &str = "/v1/services/mail/lease";
+pub(crate) const REPORT: &str = "/v1/services/mail/report";
 const GROUP: &str = "/v1/services/mail";
 /// This lease outlasts every test.
 pub(crate) const ONE_EVENT: &str = r#"{"topics":["users"],"wait_ms":30000,"lease_ms":600000}"#;
@@ -23,27 +24,30 @@ pub(crate) fn publish(node: &Served, keys: &[&str]) {
     assert_eq!(node.post_lines(EVENTS, &lines.join("\n")).status, 201);
 }
 
-/// The path for reports, and the offset and attempt of the only event.
+/// The token, offset and attempt of the only event.
 #[track_caller]
 pub(crate) fn leased(answer: &Answer) -> (String, (u64, u64)) {
     let lease = answer.json();
     assert_eq!(lease["events"].as_array().map(Vec::len), Some(1), "{lease}");
     let number = |field: &str| lease["events"][0][field].as_u64().unwrap();
     (
-        format!("/v1/leases/{}", lease["lease"].as_str().unwrap()),
+        lease["events"][0]["token"].as_str().unwrap().to_owned(),
         (number("offset"), number("attempt")),
     )
 }
 
-/// A report with one outcome, which has these fields in addition to its position.
-pub(crate) fn report(offset: u64, mut fields: Value) -> String {
-    fields["topic"] = "users".into();
-    fields["offset"] = offset.into();
+/// A report with one outcome, which has these fields in addition to its token.
+pub(crate) fn report(token: &str, mut fields: Value) -> String {
+    fields["token"] = token.into();
     json!({"outcomes": [fields]}).to_string()
 }
 
-pub(crate) fn ack(offset: u64) -> String {
-    report(offset, json!({"outcome": "ack"}))
+pub(crate) fn ack(token: &str) -> String {
+    report(token, json!({"outcome": "ack"}))
+}
+
+pub(crate) fn heartbeat(token: &str) -> String {
+    json!({"running": [{"token": token}]}).to_string()
 }
 
 #[track_caller]
@@ -73,22 +77,22 @@ fn a_key_waits_for_the_outcome_of_its_earlier_event_at_every_node() {
     let nothing = nodes[1].post(LEASE, r#"{"topics":["users"],"wait_ms":200}"#);
     assert_eq!(nothing.json()["events"], json!([]));
 
-    let retry = report(0, json!({"outcome": "retry", "error": "no mail server"}));
-    assert_eq!(nodes[1].post(&first, &retry).json()["open"], 0);
-    assert_eq!(nodes[2].post(&first, &ack(0)).code(), "T0312");
+    let retry = report(&first, json!({"outcome": "retry", "error": "no mail server"}));
+    assert_eq!(nodes[1].post(REPORT, &retry).status, 200);
+    assert_eq!(nodes[2].post(REPORT, &ack(&first)).code(), "T0312");
     let (second, event) = leased(&nodes[2].post(LEASE, ONE_EVENT));
     assert_eq!(event, (0, 2));
     let emit = json!([{"topic": "mails", "type": "sent.v1", "key": "ann", "data": {"n": 1}}]);
     assert_eq!(
-        nodes[0].post(&second, &report(0, json!({"outcome": "ack", "emit": emit}))).status,
+        nodes[0].post(REPORT, &report(&second, json!({"outcome": "ack", "emit": emit}))).status,
         200
     );
 
     for (offset, outcome) in [(1, "dead_letter"), (2, "skip")] {
-        let (lease, event) = leased(&nodes[1].post(LEASE, ONE_EVENT));
+        let (token, event) = leased(&nodes[1].post(LEASE, ONE_EVENT));
         assert_eq!(event, (offset, 1));
-        let outcome = report(offset, json!({"outcome": outcome, "error": "no address"}));
-        assert_eq!(nodes[2].post(&lease, &outcome).status, 200);
+        let outcome = report(&token, json!({"outcome": outcome, "error": "no address"}));
+        assert_eq!(nodes[2].post(REPORT, &outcome).status, 200);
     }
     wait_for_group(&nodes[0], "lag", &json!(0));
     let dead = nodes[0].get("/v1/services/mail/dead/users/1").json();
@@ -109,17 +113,17 @@ fn an_expired_lease_costs_an_attempt_and_a_node_without_clients_leaves() {
     publish(&node, &["ann"]);
     let short = r#"{"topics":["users"],"wait_ms":30000,"lease_ms":1000}"#;
     let (expired, _) = leased(&node.post(LEASE, short));
-    let (lease, event) = leased(&node.post(LEASE, ONE_EVENT));
+    let (token, event) = leased(&node.post(LEASE, ONE_EVENT));
     assert_eq!(event, (0, 2));
-    assert_eq!(node.post(&expired, &ack(0)).code(), "T0312");
+    assert_eq!(node.post(REPORT, &ack(&expired)).code(), "T0312");
     assert_eq!(node.get(GROUP).json()["state"], "running");
-    assert_eq!(node.post(&lease, &ack(0)).status, 200);
+    assert_eq!(node.post(REPORT, &ack(&token)).status, 200);
 
     wait_for_group(&node, "members", &json!([]));
     assert!((0..6_000).any(|_| node.get("/v1/instances").json() == json!([]) || pause()));
     publish(&node, &["bob"]);
-    let (lease, event) = leased(&node.post(LEASE, ONE_EVENT));
-    assert_eq!((event, node.post(&lease, &ack(1)).status), ((1, 1), 200));
+    let (token, event) = leased(&node.post(LEASE, ONE_EVENT));
+    assert_eq!((event, node.post(REPORT, &ack(&token)).status), ((1, 1), 200));
 }
 
 /// The group is deleted while the node is away from it, and the next request creates it again.
@@ -128,7 +132,7 @@ fn a_node_with_clients_follows_a_group_that_is_created_again() {
     let served = Served::start_in_memory();
     assert_eq!(served.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
     publish(&served, &["ann"]);
-    let (lease, _) = leased(&served.post(LEASE, ONE_EVENT));
+    let (token, _) = leased(&served.post(LEASE, ONE_EVENT));
     let node = served.admin.node();
     node.core().block_on(async {
         let membership =
@@ -142,7 +146,7 @@ fn a_node_with_clients_follows_a_group_that_is_created_again() {
         {}
     });
     assert_eq!(leased(&served.post(LEASE, ONE_EVENT)).1, (0, 1));
-    assert_eq!(served.post(&lease, &ack(0)).code(), "T0312");
+    assert_eq!(served.post(REPORT, &ack(&token)).code(), "T0312");
 }
 
 #[test]
@@ -166,28 +170,34 @@ fn bad_requests_change_nothing() {
         (LEASE, r#"{"topics":["users","nothing"]}"#, "T0122"),
         (&of_service, ONE_EVENT, "T0307"),
         ("/v1/services/mail.n1/lease", ONE_EVENT, "T0307"),
-        ("/v1/leases/nothing", "{}", "T0312"),
-        ("/v1/leases/1.ab.mail", "{}", "T0312"),
+        (REPORT, &ack("nothing"), "T0203"),
+        (REPORT, &ack(&"A".repeat(80)), "T0312"),
     ] {
         assert_eq!(node.post(path, body).code(), code, "{path} {body}");
     }
     assert_eq!(node.get(GROUP).status, 404);
 
     publish(&node, &["ann"]);
-    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
-    let good = json!({"topic": "users", "offset": 0, "outcome": "ack"});
+    let (token, _) = leased(&node.post(LEASE, ONE_EVENT));
+    let good = json!({"token": token, "outcome": "ack"});
     for bad in [
-        json!({"outcomes": [good, {"topic": "users", "offset": 7, "outcome": "ack"}]}).to_string(),
-        json!({"outcomes": [good, good]}).to_string(),
-        report(0, json!({"outcome": "skip", "emit": [{"topic": "a", "type": "a", "data": 1}]})),
-        report(0, json!({"outcome": "ack", "emit": [{"topic": "a", "type": "a b", "data": 1}]})),
-        report(0, json!({"outcome": "ack", "delay_ms": 5})),
-        report(0, json!({"outcome": "ack", "state": 5})),
+        json!({"outcomes": [good, {"token": "7", "outcome": "ack"}]}).to_string(),
+        json!({"outcomes": [good, {"token": "A".repeat(80), "outcome": "ack"}]}).to_string(),
+        report(
+            &token,
+            json!({"outcome": "skip", "emit": [{"topic": "a", "type": "a", "data": 1}]}),
+        ),
+        report(
+            &token,
+            json!({"outcome": "ack", "emit": [{"topic": "a", "type": "a b", "data": 1}]}),
+        ),
+        report(&token, json!({"outcome": "ack", "delay_ms": 5})),
+        report(&token, json!({"outcome": "ack", "state": 5})),
     ] {
-        assert_eq!(node.post(&lease, &bad).status, 422, "{bad}");
+        assert_eq!(node.post(REPORT, &bad).status, 422, "{bad}");
     }
-    assert_eq!(node.post(&lease, "{}").json(), json!({"open": 1, "expires_in_ms": 600_000}));
-    assert_eq!(node.post(&lease, &ack(0)).status, 200);
+    assert_eq!(node.post(REPORT, &heartbeat(&token)).status, 200);
+    assert_eq!(node.post(REPORT, &ack(&token)).status, 200);
 }
 
 /// The gateway is told to end while a lease is open. It must still take the report, or the event would repeat.
@@ -195,7 +205,7 @@ fn bad_requests_change_nothing() {
 fn a_draining_node_ends_waiting_requests_and_takes_reports() {
     let mut node = served();
     publish(&node, &["ann"]);
-    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
+    let (token, _) = leased(&node.post(LEASE, ONE_EVENT));
     thread::scope(|scope| {
         let waiting = scope.spawn(|| node.post(LEASE, ONE_EVENT));
         wait_for_group(&node, "workers", &json!(2));
@@ -203,8 +213,8 @@ fn a_draining_node_ends_waiting_requests_and_takes_reports() {
         assert_eq!(waiting.join().unwrap().code(), "T0126");
     });
     node.end();
-    assert_eq!(node.post(&lease, "{}").json()["open"], 1);
-    assert_eq!(node.post(&lease, &ack(0)).json()["open"], 0);
+    assert_eq!(node.post(REPORT, &heartbeat(&token)).status, 200);
+    assert_eq!(node.post(REPORT, &ack(&token)).status, 200);
     let group = GroupName::new("mail").unwrap();
     let lag = || node.services_runtime.block_on(node.admin.groups().get(&group)).unwrap().lag;
     assert!((0..6_000).any(|_| lag() == 0 || pause()));
@@ -230,18 +240,21 @@ fn a_credential_allows_only_its_groups_and_topics_until_it_is_revoked() {
     };
     let post = |node, path: &str, body: &str| ask_with(&secret, node, ("POST", path), body);
 
-    let (lease, _) = leased(&post(1, LEASE, ONE_EVENT));
+    let (token, _) = leased(&post(1, LEASE, ONE_EVENT));
     let event = r#"{"type":"a.v1","data":1}"#;
     let emit = |topic| {
-        report(0, json!({"outcome": "ack", "emit": [{"topic": topic, "type": "a", "data": 1}]}))
+        report(
+            &token,
+            json!({"outcome": "ack", "emit": [{"topic": topic, "type": "a", "data": 1}]}),
+        )
     };
     for (route, body, reason) in [
         (("POST", EVENTS), event, "may not publish to the topic users"),
-        (("POST", &lease), &emit("users"), "may not publish to the topic users"),
+        (("POST", REPORT), &emit("users"), "may not publish to the topic users"),
         (("POST", LEASE), r#"{"topics":["mails"]}"#, "may not read the topic mails"),
         (("POST", "/v1/services/audit/lease"), ONE_EVENT, "may not read the topic mails"),
         (("POST", "/v1/services/other/lease"), ONE_EVENT, "may not run the service other"),
-        (("POST", "/v1/leases/1.ab.other"), "{}", "may not run the service other"),
+        (("POST", "/v1/services/other/report"), "{}", "may not run the service other"),
         (("GET", "/v1/services/other"), "", "a credential with the service other"),
         (("DELETE", GROUP), "", "a team that has the service mail"),
         (("GET", EVENTS), "", "needs the role reader"),
@@ -252,7 +265,7 @@ fn a_credential_allows_only_its_groups_and_topics_until_it_is_revoked() {
         assert!(refused.code() == "T0218" && refused.text().contains(reason), "{}", refused.text());
     }
     assert_eq!(post(2, "/v1/topics/mails/events", event).status, 201);
-    assert_eq!(post(2, &lease, &emit("mails")).status, 200);
+    assert_eq!(post(2, REPORT, &emit("mails")).status, 200);
     assert!((0..3).all(|node| ask_with(&secret, node, ("GET", GROUP), "").status == 200));
     for wrong in [format!("tidings:mail:{}", "0".repeat(64)), "tidings:mail".to_owned()] {
         assert_eq!(ask_with(&wrong, 1, ("GET", GROUP), "").code(), "T0212");
@@ -274,9 +287,9 @@ fn a_removal_from_the_group_ends_the_leases_of_a_node() {
     let nodes = Served::start_cluster();
     assert_eq!(nodes[0].post("/v1/topics", r#"{"name":"users"}"#).status, 201);
     publish(&nodes[0], &["ann"]);
-    let (lease, _) = leased(&nodes[0].post(LEASE, ONE_EVENT));
-    let too_late = report(0, json!({"outcome": "retry", "delay_ms": 86_400_001}));
-    assert_eq!(nodes[0].post(&lease, &too_late).status, 422);
+    let (token, _) = leased(&nodes[0].post(LEASE, ONE_EVENT));
+    let too_late = report(&token, json!({"outcome": "retry", "delay_ms": 86_400_001}));
+    assert_eq!(nodes[0].post(REPORT, &too_late).status, 422);
     let node = nodes[0].admin.node();
     node.core().block_on(async {
         node.catch_up().await.unwrap();
@@ -285,9 +298,7 @@ fn a_removal_from_the_group_ends_the_leases_of_a_node() {
         let (group, ProcessId { node: member, incarnation }) = membership.unwrap();
         node.run(Command::LeaveGroup { group, node: member, incarnation }).await.unwrap();
     });
-    assert!(
-        (0..6_000).any(|_| nodes[0].post(&lease, r#"{"outcomes":[]}"#).status == 410 || pause())
-    );
+    assert!((0..6_000).any(|_| nodes[0].post(REPORT, &heartbeat(&token)).status == 410 || pause()));
     assert_eq!(leased(&nodes[0].post(LEASE, ONE_EVENT)).1, (0, 1), "the event keeps its attempts");
 }
 
@@ -300,10 +311,10 @@ fn a_lease_ends_with_its_node() {
     publish(&nodes[0], &["ann"]);
     let follower = nodes.iter().position(|it| !it.admin.node().is_leader()).unwrap();
     let mut granting = nodes.remove(follower);
-    let (lease, _) = leased(&granting.post(LEASE, ONE_EVENT));
-    assert_eq!(nodes[0].post(&lease, "{}").status, 200);
+    let (token, _) = leased(&granting.post(LEASE, ONE_EVENT));
+    assert_eq!(nodes[0].post(REPORT, &heartbeat(&token)).status, 200);
     drop(granting.services_runtime.block_on(granting.core.take().unwrap().crash()));
     let (next, _) = leased(&nodes[1].post(LEASE, ONE_EVENT));
-    assert_eq!(nodes[0].post(&lease, "{}").code(), "T0312");
-    assert_eq!(nodes[0].post(&next, &ack(0)).status, 200);
+    assert_eq!(nodes[0].post(REPORT, &heartbeat(&token)).code(), "T0312");
+    assert_eq!(nodes[0].post(REPORT, &ack(&next)).status, 200);
 }

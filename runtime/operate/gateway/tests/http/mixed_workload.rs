@@ -95,7 +95,7 @@ fn fixed_seeds_keep_all_guarantees_and_apply_every_command() {
     let mut missing = command_log::command_names().to_vec();
     missing.retain(|name| !coverage.commands.contains(name));
     assert!(missing.is_empty(), "these commands were never applied: {missing:?}");
-    assert!(coverage.n_resumed_handlers > 0, "no handler outlived a drain");
+    assert!(coverage.n_resumed_handlers > 0, "no handler outlived its host");
     assert!(coverage.n_replayed_steps > 0, "no attempt found an earlier step");
 }
 

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::common::{Served, pause};
-use crate::leases::{LEASE, leased, report};
+use crate::leases::{LEASE, REPORT, leased, report};
 use crate::roles::Person;
 use crate::{EVENTS, served};
 
@@ -105,9 +105,9 @@ fn a_dead_letter_of_a_withdrawn_topic_can_be_neither_read_nor_edited() {
         201
     );
     let lease = r#"{"topics":["user*"],"wait_ms":30000,"lease_ms":600000}"#;
-    let (path, _) = leased(&team.ask(&node, &format!("POST {LEASE}"), lease));
-    let dead = report(0, json!({"outcome": "dead_letter", "error": "wrong"}));
-    assert_eq!(team.ask(&node, &format!("POST {path}"), &dead).status, 200);
+    let (token, _) = leased(&team.ask(&node, &format!("POST {LEASE}"), lease));
+    let dead = report(&token, json!({"outcome": "dead_letter", "error": "wrong"}));
+    assert_eq!(team.ask(&node, &format!("POST {REPORT}"), &dead).status, 200);
     let show = || team.ask(&node, "GET /v1/services/mail/dead/users/0", "");
     assert!((0..3_000).any(|_| show().text().contains(PRIVATE) || pause()));
 

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::common::{Answer, Served, pause};
-use crate::leases::{LEASE, wait_for_group};
+use crate::leases::{LEASE, REPORT, wait_for_group};
 use crate::served;
 
 /// A program with a credential that may publish to one pattern, and read it in the group `mail`.
@@ -46,13 +46,9 @@ impl<'a> Team<'a> {
         let mut leases = (0..600).map(|_| self.post(LEASE, request).json());
         let lease =
             leases.find(|it| it["events"] != json!([]) || pause()).expect("no event has come");
-        let id = lease["lease"].as_str().unwrap_or_else(|| panic!("{lease}"));
         let event = &lease["events"][0];
-        let outcome = json!({"topic": event["topic"], "offset": event["offset"], "outcome": "ack"});
-        assert_eq!(
-            self.post(&format!("/v1/leases/{id}"), &json!({"outcomes": [outcome]})).status,
-            200
-        );
+        let outcome = json!({"token": event["token"], "outcome": "ack"});
+        assert_eq!(self.post(REPORT, &json!({"outcomes": [outcome]})).status, 200);
         json!([event["topic"], event["key"], event["attempt"]])
     }
 }

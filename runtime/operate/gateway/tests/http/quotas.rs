@@ -10,7 +10,7 @@ use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 
 use crate::common::{Answer, Served, pause};
-use crate::leases::{LEASE, ONE_EVENT, ack, leased, publish, report};
+use crate::leases::{LEASE, ONE_EVENT, REPORT, ack, heartbeat, leased, publish, report};
 use crate::{EVENTS, served};
 
 const EVENT: &str = r#"{"type":"a.v1","data":1}"#;
@@ -81,9 +81,9 @@ fn a_lease_ends_with_its_secret_its_permission_or_a_restart() {
     let nodes = cluster();
     publish(&nodes[0], &["ann"]);
     let lease = |client: &Client| {
-        let (lease, event) = leased(&client.post(&nodes[1], LEASE, ONE_EVENT));
+        let (token, event) = leased(&client.post(&nodes[1], LEASE, ONE_EVENT));
         assert_eq!(event, (0, 1), "the event keeps its attempts");
-        lease
+        token
     };
     let [revoked, denied, rotated] =
         ["revoked", "denied", "rotated"].map(|it| Client::new(&nodes[0], it));
@@ -105,8 +105,11 @@ fn a_lease_ends_with_its_secret_its_permission_or_a_restart() {
     };
     assert!((0..6_000).any(|_| has_reported() || pause()));
     assert_ne!(nodes[0].post("/v1/services/mail/restart", "{}").json()["nodes"], json!([]));
-    assert!((0..6_000).any(|_| client.post(&nodes[2], &ended, "{}").status == 410 || pause()));
-    assert_eq!(client.post(&nodes[2], &lease(&client), &ack(0)).status, 200);
+    assert!(
+        (0..6_000)
+            .any(|_| client.post(&nodes[2], REPORT, &heartbeat(&ended)).status == 410 || pause())
+    );
+    assert_eq!(client.post(&nodes[2], REPORT, &ack(&lease(&client))).status, 200);
 }
 
 /// Together the bodies exceed the memory for all requests.
@@ -153,14 +156,17 @@ fn an_invalid_report_creates_no_topic_and_a_valid_one_only_a_quota() {
     assert_eq!(node.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
     let noise = Client::new(&node, "noise");
     publish(&node, &["ann"]);
-    let (lease, _) = leased(&noise.post(&node, LEASE, ONE_EVENT));
+    let (token, _) = leased(&noise.post(&node, LEASE, ONE_EVENT));
     let emitting = |n_topics| {
         let emit = emit((0..n_topics).map(|number| format!("users{number}")));
-        json!({"topic": "users", "offset": 0, "outcome": "ack", "emit": emit})
+        json!({"token": token, "outcome": "ack", "emit": emit})
     };
     let send =
-        |outcomes: &[Value]| noise.post(&node, &lease, &json!({"outcomes": outcomes}).to_string());
-    for invalid in [emitting(0), json!({"topic": "users", "offset": 7, "outcome": "ack"})] {
+        |outcomes: &[Value]| noise.post(&node, REPORT, &json!({"outcomes": outcomes}).to_string());
+    for invalid in [
+        json!({"token": token, "outcome": "ack", "state": 1}),
+        json!({"token": "7", "outcome": "ack"}),
+    ] {
         assert_eq!(send(&[emitting(1), invalid]).status, 422);
         assert_eq!(node.get("/v1/topics/users0").status, 404);
     }
@@ -196,9 +202,9 @@ fn a_publish_rate_holds_at_all_nodes_and_throttles_a_group_that_emits() {
     };
     limit(Some(1));
     assert_eq!(noise.post(&nodes[0], EVENTS, EVENT).status, 201);
-    let (lease, _) = leased(&noise.post(&nodes[1], LEASE, ONE_EVENT));
+    let (token, _) = leased(&noise.post(&nodes[1], LEASE, ONE_EVENT));
     let outcome = json!({"outcome": "ack", "emit": emit((0..600).map(|_| "users2".to_owned()))});
-    assert_eq!(noise.post(&nodes[2], &lease, &report(0, outcome)).status, 200);
+    assert_eq!(noise.post(&nodes[2], REPORT, &report(&token, outcome)).status, 200);
     for node in &nodes {
         for event in [EVENT, r#"{"type":"a.v1","data":1,"deliver_at":"1h"}"#] {
             let refused = noise.post(node, EVENTS, event);
@@ -211,8 +217,8 @@ fn a_publish_rate_holds_at_all_nodes_and_throttles_a_group_that_emits() {
     assert_eq!(nothing.json()["events"], json!([]));
 
     limit(None);
-    let (lease, _) = leased(&noise.post(&nodes[1], LEASE, ONE_EVENT));
-    assert_eq!(noise.post(&nodes[1], &lease, &ack(1)).status, 200);
+    let (token, _) = leased(&noise.post(&nodes[1], LEASE, ONE_EVENT));
+    assert_eq!(noise.post(&nodes[1], REPORT, &ack(&token)).status, 200);
 }
 
 /// Work that does not end stands for slow checks. Two credentials have more of it than the node has threads.

@@ -10,7 +10,7 @@ use tidings_types::quota::Quota;
 
 use crate::EVENTS;
 use crate::common::{Answer, Served};
-use crate::leases::{LEASE, ONE_EVENT, leased, report, wait_for_group};
+use crate::leases::{LEASE, ONE_EVENT, REPORT, leased, report, wait_for_group};
 
 const OPERATOR: &str = "content-type: application/json\r\n";
 
@@ -34,9 +34,9 @@ fn ask(node: &Served, headers: &str, id: Option<&str>, wait_ms: u64) -> Answer {
 
 fn handle(node: &Served, outcome: Value) -> Answer {
     let lease = node.post(LEASE, ONE_EVENT);
-    let (path, (offset, _)) = leased(&lease);
+    let (token, _) = leased(&lease);
     assert_eq!(lease.json()["events"][0]["wants_reply"], true);
-    node.post(&path, &report(offset, outcome))
+    node.post(REPORT, &report(&token, outcome))
 }
 
 #[test]

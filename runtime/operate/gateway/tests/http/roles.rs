@@ -8,7 +8,7 @@ use tidings_api::routes::Route::{self, *};
 use tokio::sync::watch;
 
 use crate::common::{Answer, Served, pause};
-use crate::leases::{LEASE, leased, report};
+use crate::leases::{LEASE, REPORT, leased, report};
 use crate::{EVENTS, obedient, served};
 
 /// The data of the group `mail` and the topic `users`.
@@ -93,7 +93,6 @@ pub(crate) fn request_of(route: Route) -> String {
         "{topic}" => "users",
         "{offset}" | "{ask}" => "1",
         "{id}" => "e1",
-        "{lease}" => "1.f.mail",
         "{name}" | "{client}" | "{type}" => "program",
         "{node}" => "n9",
         "{code}" => "T0218",
@@ -194,8 +193,8 @@ fn plant_data(node: &Served, admin: &Person) {
         publish(
             &json!({"id": id, "type": "a.v1", "key": key, "data": PRIVATE, "headers": headers}),
         );
-        let (path, _) = leased(&admin.ask(node, &format!("POST {LEASE}"), &lease.to_string()));
-        change(&format!("POST {path}"), &report(offset, outcome).parse().unwrap());
+        let (token, _) = leased(&admin.ask(node, &format!("POST {LEASE}"), &lease.to_string()));
+        change(&format!("POST {REPORT}"), &report(&token, outcome).parse().unwrap());
     }
     publish(&json!({"type": "b.v1", "data": "panic once"}));
     publish(&json!({"type": "a.v1", "data": PRIVATE, "deliver_at": "1h"}));

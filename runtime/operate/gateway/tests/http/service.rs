@@ -14,7 +14,7 @@ pub(crate) struct Service<'a> {
 /// A leased event.
 pub(crate) struct Leased<'a> {
     node: &'a Served,
-    pub(crate) lease_path: String,
+    pub(crate) report_path: String,
     pub(crate) event: Value,
 }
 
@@ -24,7 +24,7 @@ impl<'a> Service<'a> {
     pub(crate) fn start(node: &'a Served, group: &str, plan: &Value) -> Self {
         let body =
             json!({"client": {"id": group}, "plan": plan, "wait_ms": 0, "lease_ms": 600_000});
-        let mut service = Self { node, path: format!("/v1/services/{group}/lease"), body };
+        let mut service = Self { node, path: format!("/v1/services/{group}"), body };
         assert_eq!(service.request(1)["events"], json!([]));
         service.body["wait_ms"] = 30_000.into();
         service
@@ -34,11 +34,10 @@ impl<'a> Service<'a> {
     #[track_caller]
     pub(crate) fn lease_up_to(&self, n_events_max: usize) -> Vec<Leased<'a>> {
         let lease = self.request(n_events_max);
-        let lease_path =
-            format!("/v1/leases/{}", lease["lease"].as_str().expect("no event has come"));
+        assert_ne!(lease["events"], json!([]), "no event has come");
         let leased = |event: &Value| Leased {
             node: self.node,
-            lease_path: lease_path.clone(),
+            report_path: format!("{}/report", self.path),
             event: event.clone(),
         };
         lease["events"].as_array().unwrap().iter().map(leased).collect()
@@ -54,7 +53,7 @@ impl<'a> Service<'a> {
     fn request(&self, n_events_max: usize) -> Value {
         let mut body = self.body.clone();
         body["max_events"] = n_events_max.into();
-        let answer = self.node.post(&self.path, &body.to_string());
+        let answer = self.node.post(&format!("{}/lease", self.path), &body.to_string());
         assert_eq!(answer.status, 200, "{}", answer.text());
         answer.json()
     }
@@ -66,13 +65,12 @@ impl Leased<'_> {
         if fields["outcome"].is_null() {
             fields["outcome"] = "ack".into();
         }
-        fields["topic"] = self.event["topic"].clone();
-        fields["offset"] = self.event["offset"].clone();
+        fields["token"] = self.event["token"].clone();
         fields
     }
 
     pub(crate) fn try_report(&self, fields: Value) -> Answer {
-        self.node.post(&self.lease_path, &json!({"outcomes": [self.outcome(fields)]}).to_string())
+        self.node.post(&self.report_path, &json!({"outcomes": [self.outcome(fields)]}).to_string())
     }
 
     #[track_caller]

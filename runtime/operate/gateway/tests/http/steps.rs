@@ -4,23 +4,23 @@ use serde_json::{Value, json};
 use tidings_types::limits::STEP_RESULT_BYTES_MAX;
 
 use crate::common::{Answer, Served, pause};
-use crate::leases::{LEASE, ONE_EVENT, ack, leased, publish, report, wait_for_group};
+use crate::leases::{LEASE, ONE_EVENT, REPORT, ack, leased, publish, report, wait_for_group};
 
 const DEAD_LETTER: &str = "/v1/services/mail/dead/users/0";
 
-fn open(node: &Served, lease: &str) -> Value {
-    node.post(&format!("{lease}/steps/open"), r#"{"topic":"users","offset":0}"#).json()
+pub(crate) fn open(node: &Served, token: &str) -> Value {
+    node.post("/v1/services/mail/steps/open", &json!({"token": token}).to_string()).json()
 }
 
-fn record(node: &Served, lease: &str, name: &str, result: &Value) -> Answer {
+pub(crate) fn record(node: &Served, token: &str, name: &str, result: &Value) -> Answer {
     let step = json!({"name": name, "result": result, "started_ms": 1, "duration_ms": 2});
-    let request = json!({"topic": "users", "offset": 0, "step": step});
-    node.post(&format!("{lease}/steps"), &request.to_string())
+    let request = json!({"token": token, "step": step});
+    node.post("/v1/services/mail/steps", &request.to_string())
 }
 
 /// Makes the leased event a dead letter, edits it with this choice about its steps, and leases it again.
-fn edit_and_redrive(node: &Served, lease: &str, steps: &str) -> String {
-    assert_eq!(node.post(lease, &report(0, json!({"outcome": "dead_letter"}))).status, 200);
+fn edit_and_redrive(node: &Served, token: &str, steps: &str) -> String {
+    assert_eq!(node.post(REPORT, &report(token, json!({"outcome": "dead_letter"}))).status, 200);
     wait_for_group(node, "dead_letters", &json!(1));
     assert_eq!(node.get(DEAD_LETTER).json()["steps"][0]["result"], 7);
     let edit = |body: Value| {
@@ -48,7 +48,7 @@ fn a_step_stays_with_its_key_until_an_operator_discards_it() {
     assert_eq!(record(&node, &first, "charge", &json!(8)).json()["step"]["result"], 7);
     let large = json!("x".repeat(STEP_RESULT_BYTES_MAX));
     assert_eq!(record(&node, &first, "print", &large).status, 413);
-    assert_eq!(node.post(&first, &report(0, json!({"outcome": "retry"}))).status, 200);
+    assert_eq!(node.post(REPORT, &report(&first, json!({"outcome": "retry"}))).status, 200);
     assert_eq!(record(&node, &first, "print", &json!(1)).status, 410);
 
     let grant = node.post(LEASE, ONE_EVENT);
@@ -62,7 +62,7 @@ fn a_step_stays_with_its_key_until_an_operator_discards_it() {
     let anew = open(&node, &discarded);
     assert_eq!(anew["steps"], json!([]));
     assert_ne!(anew["key_prefix"], opened["key_prefix"]);
-    assert_eq!(node.post(&discarded, &ack(0)).status, 200);
+    assert_eq!(node.post(REPORT, &ack(&discarded)).status, 200);
 }
 
 #[test]
@@ -71,12 +71,12 @@ fn an_attempt_keeps_its_steps_and_records_more_under_a_new_leader() {
     let node = &nodes[0];
     assert_eq!(node.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
     publish(node, &["ann"]);
-    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
+    let (token, _) = leased(&node.post(LEASE, ONE_EVENT));
     let recorded = |name: &str, result: u64| {
-        let mut answers = (0..30).map(|_| record(node, &lease, name, &json!(result)));
+        let mut answers = (0..30).map(|_| record(node, &token, name, &json!(result)));
         answers.find(|it| it.status != 503).unwrap().json()
     };
-    let opened = open(node, &lease);
+    let opened = open(node, &token);
     assert_eq!(recorded("charge", 7), json!({}));
 
     let successor = nodes.iter().map(|it| it.admin.node()).rfind(|it| !it.is_leader()).unwrap();
@@ -88,7 +88,7 @@ fn an_attempt_keeps_its_steps_and_records_more_under_a_new_leader() {
     assert_eq!(recorded("charge", 8)["step"]["result"], 7);
     assert_eq!(recorded("print", 1), json!({}));
 
-    assert_eq!(node.post(&lease, &report(0, json!({"outcome": "retry"}))).status, 200);
+    assert_eq!(node.post(REPORT, &report(&token, json!({"outcome": "retry"}))).status, 200);
     let again = open(node, &leased(&node.post(LEASE, ONE_EVENT)).0);
     assert_eq!([&again["steps"][0]["name"], &again["steps"][1]["name"]], ["charge", "print"]);
     assert_eq!(again["key_prefix"], opened["key_prefix"]);

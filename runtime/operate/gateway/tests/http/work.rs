@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::common::{Served, pause};
-use crate::leases::{LEASE, ONE_EVENT, ack, leased, publish, report};
+use crate::leases::{LEASE, ONE_EVENT, REPORT, ack, leased, publish, report};
 
 const WORK: &str = "/v1/services/mail/work";
 
@@ -25,11 +25,10 @@ fn a_leased_event_runs_and_its_key_waits_for_it() {
     let node = Served::start_in_memory();
     assert_eq!(node.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
     publish(&node, &["ann", "ann"]);
-    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
+    let (token, _) = leased(&node.post(LEASE, ONE_EVENT));
     let progress = json!({"done": 3, "total": 4, "message": "pages"});
-    let running =
-        json!({"topic": "users", "offset": 0, "for_ms": 0, "progress": progress, "step": "zip"});
-    assert_eq!(node.post(&lease, &json!({"running": [running]}).to_string()).status, 200);
+    let running = json!({"token": token, "for_ms": 0, "progress": progress, "step": "zip"});
+    assert_eq!(node.post(REPORT, &json!({"running": [running]}).to_string()).status, 200);
 
     let work = wait_for(&node, WORK, "/items/0/progress", &progress);
     assert_eq!(work["counts"], json!({"running": 1, "waiting": 1, "failed": 0}));
@@ -45,10 +44,10 @@ fn a_leased_event_runs_and_its_key_waits_for_it() {
     let tree = node.get("/v1/supervisors/mail").json();
     assert_eq!(tree[0]["children"][0]["running"]["offset"], 0, "{tree}");
 
-    assert_eq!(node.post(&lease, &ack(0)).status, 200);
-    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
-    let dead = report(1, json!({"outcome": "dead_letter", "error": "no address"}));
-    assert_eq!(node.post(&lease, &dead).status, 200);
+    assert_eq!(node.post(REPORT, &ack(&token)).status, 200);
+    let (token, _) = leased(&node.post(LEASE, ONE_EVENT));
+    let dead = report(&token, json!({"outcome": "dead_letter", "error": "no address"}));
+    assert_eq!(node.post(REPORT, &dead).status, 200);
     wait_for(&node, &format!("{WORK}?state=failed"), "/items/0/error", &json!("no address"));
     let done = wait_for(&node, &format!("{WORK}?state=done"), "/items/0/offset", &json!(0));
     assert_eq!(done["counts"], json!({"running": 0, "waiting": 0, "failed": 1}));
@@ -64,17 +63,17 @@ fn a_job_shows_the_start_of_its_step_and_keeps_its_attempt_when_it_is_cancelled(
     let node = Served::start_in_memory();
     assert_eq!(node.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
     publish(&node, &["ann"]);
-    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
-    let running = json!({"topic": "users", "offset": 0, "for_ms": 90_000, "step": "zip", "step_started_ms": 7});
+    let (token, _) = leased(&node.post(LEASE, ONE_EVENT));
+    let running = json!({"token": token, "for_ms": 90_000, "step": "zip", "step_started_ms": 7});
     let heartbeat = json!({"running": [running]}).to_string();
-    assert_eq!(node.post(&lease, &heartbeat).status, 200);
+    assert_eq!(node.post(REPORT, &heartbeat).status, 200);
     wait_for(&node, "/v1/topics/users/events/0", "/services/0/step_started_ms", &json!(7));
 
     let event = r#"{"topic":"users","offset":0}"#;
     assert_eq!(node.post("/v1/services/mail/cancellations", event).status, 200);
-    let is_told = || !node.post(&lease, &heartbeat).json()["cancelled"].is_null();
+    let is_told = || !node.post(REPORT, &heartbeat).json()["cancelled"].is_null();
     assert!((0..6_000).any(|_| is_told() || pause()));
-    assert_eq!(node.post(&lease, &report(0, json!({"outcome": "release"}))).status, 200);
+    assert_eq!(node.post(REPORT, &report(&token, json!({"outcome": "release"}))).status, 200);
     let work = wait_for(&node, WORK, "/items/0/attempt", &json!(1));
     let item = &work["items"][0];
     assert_eq!([&item["state"], &item["instance"]], ["cancelled", "i1"]);
@@ -86,16 +85,17 @@ fn a_redriven_event_that_fails_again_shows_its_error() {
     let node = Served::start_in_memory();
     assert_eq!(node.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
     publish(&node, &["ann"]);
-    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
-    let dead = report(0, json!({"outcome": "dead_letter", "error": "no address"}));
-    assert_eq!(node.post(&lease, &dead).status, 200);
+    let (token, _) = leased(&node.post(LEASE, ONE_EVENT));
+    let dead = report(&token, json!({"outcome": "dead_letter", "error": "no address"}));
+    assert_eq!(node.post(REPORT, &dead).status, 200);
     wait_for(&node, WORK, "/items/0/state", &json!("dead"));
     let which = r#"{"events":[{"topic":"users","offset":0}]}"#;
     assert_eq!(node.post("/v1/services/mail/dead/redrive", which).status, 200);
 
-    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
-    let retry = report(0, json!({"outcome": "retry", "error": "no server", "delay_ms": 3_600_000}));
-    assert_eq!(node.post(&lease, &retry).status, 200);
+    let (token, _) = leased(&node.post(LEASE, ONE_EVENT));
+    let retry =
+        report(&token, json!({"outcome": "retry", "error": "no server", "delay_ms": 3_600_000}));
+    assert_eq!(node.post(REPORT, &retry).status, 200);
     wait_for(&node, WORK, "/items/0/error", &json!("no server"));
     wait_for(&node, WORK, "/items/0/waits_for/text", &json!("the end of a retry delay"));
     assert_eq!(node.get(WORK).json()["counts"], json!({"running": 0, "waiting": 0, "failed": 1}));

@@ -77,7 +77,8 @@ fn pending(leased: &Leased<'_>) -> Value {
 }
 
 fn is_interrupted(node: &Served, leased: &Leased<'_>) -> bool {
-    node.post(&leased.lease_path, r#"{"outcomes":[]}"#).json()["cancelled"].is_array()
+    let heartbeat = json!({"running": [{"token": leased.event["token"]}]});
+    node.post(&leased.report_path, &heartbeat.to_string()).json()["cancelled"].is_array()
 }
 
 #[test]

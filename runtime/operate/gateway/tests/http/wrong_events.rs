@@ -114,9 +114,8 @@ fn a_wrong_emit_leaves_the_lease_open_and_a_misspelled_type_is_a_warning() {
     let lease = node.post("/v1/services/mail/lease", terms).json();
     let ack = |emit: &[Value]| {
         let emit: Vec<_> = emit.iter().map(|event| with(event.clone(), "topic", "users")).collect();
-        let report =
-            json!({"outcomes": [{"topic": "users", "offset": 0, "outcome": "ack", "emit": emit}]});
-        node.post(&format!("/v1/leases/{}", lease["lease"].as_str().unwrap()), &report.to_string())
+        let report = json!({"outcomes": [{"token": lease["events"][0]["token"], "outcome": "ack", "emit": emit}]});
+        node.post("/v1/services/mail/report", &report.to_string())
     };
     let refused = ack(&[booked(1), booked("heavy")]);
     assert_eq!(pointers(&refused), ["#/data/grams"]);

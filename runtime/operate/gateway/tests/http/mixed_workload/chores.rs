@@ -9,7 +9,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::name::TopicName;
 use tidings_types::version::ClusterVersion;
 
-use super::cluster::{Cluster, NODES, items, text};
+use super::cluster::{Cluster, NODES, items};
 use super::users::erase;
 
 /// The chores that run during the faults.
@@ -85,13 +85,8 @@ pub(super) async fn survive_two_crashes(cluster: &Cluster) {
             "only the second crash uses an attempt: {grant}"
         );
         if client == "survivor" {
-            let outcome = json!({"topic": "suspects", "offset": 0, "outcome": "retry", "delay_ms": 3_000_000});
-            cluster
-                .ok(
-                    &format!("POST /v1/leases/{}", text(&grant["lease"])),
-                    json!({"outcomes": [outcome]}),
-                )
-                .await;
+            let outcome = json!({"token": grant["events"][0]["token"], "outcome": "retry", "delay_ms": 3_000_000});
+            cluster.ok("POST /v1/services/suspects/report", json!({"outcomes": [outcome]})).await;
         }
     }
 }
