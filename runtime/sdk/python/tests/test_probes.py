@@ -100,7 +100,7 @@ async def test_probes_follow_an_instance_through_an_outage_and_a_drain(
 
 async def test_a_revoked_instance_is_not_ready(prober: Prober, tidings_node: StartNode) -> None:
     node = await tidings_node(worker("other"))
-    request = {"name": "worker", "consume": {"worker": ["jobs"]}}
+    request = {"name": "worker", "consume": {"worker": ["jobs"]}, "publish": []}
     secret = (await operate(node, "POST", "/v1/credentials", request))["secret"]
     async with tidings.Instance(worker(), server=node.url, token=secret) as instance:
         await instance.wait_until_ready(60)
