@@ -32,11 +32,11 @@ const leased = await client.POST("/v1/services/{service}/lease", {
   params: { path: { service: "billing" } },
   body: { topics: [topic] },
 });
-check(leased.data?.lease, leased);
-const [{ offset, data }] = leased.data.events;
+check(leased.data?.events.length, leased);
+const [{ token, data }] = leased.data.events;
 const emit = [{ topic: "invoices", type: "invoice.sent.v1", data }];
-const reported = await client.POST("/v1/leases/{lease}", {
-  params: { path: { lease: leased.data.lease } },
-  body: { outcomes: [{ topic, offset, outcome: "ack", emit }] },
+const reported = await client.POST("/v1/services/{service}/report", {
+  params: { path: { service: "billing" } },
+  body: { outcomes: [{ token, outcome: "ack", emit }] },
 });
-check(reported.data?.open === 0, reported);
+check(reported.data && !reported.data.fenced, reported);

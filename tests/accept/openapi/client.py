@@ -14,7 +14,7 @@ for module in pkgutil.walk_packages(tidings_client.__path__, "tidings_client."):
     importlib.import_module(module.name)
 
 client = tidings_client.Client(sys.argv[1])
-order = models.NewEvent(type_="order.placed.v1", key="o-1", data={"cents": 950}, headers=[["tenant", "acme"]])
+order = models.EventInput(type_="order.placed.v1", key="o-1", data={"cents": 950}, headers=[["tenant", "acme"]])
 published = publish.sync("orders", client=client, body=order)
 assert published.offset == 0, published
 refused = publish.sync("missing", client=client, body=order)
@@ -25,6 +25,6 @@ leased = lease.sync("billing", client=client, body=models.LeaseRequest(topics=["
 assert (event.id, event.key, event.headers, event.attempt) == (published.id, order.key, order.headers, 1), event
 
 invoice = models.EmittedEvent(topic="invoices", type_="invoice.sent.v1", data=event.data)
-ack = models.Outcome(topic=event.topic, offset=event.offset, outcome=models.OutcomeKind.ACK, emit=[invoice])
-reported = report.sync(leased.lease, client=client, body=models.Report(outcomes=[ack]))
-assert reported.open_ == 0, reported
+ack = models.Outcome(token=event.token, outcome=models.OutcomeKind.ACK, emit=[invoice])
+reported = report.sync("billing", client=client, body=models.Report(outcomes=[ack]))
+assert reported.now_ms and not reported.fenced, reported
