@@ -97,9 +97,9 @@ class Caller:
         """Returns the outcomes in the order of the events. A stateful service needs the `row`."""
         if handler.is_batch and not deliveries[0].given_up:
             return await self._call_batch(handler, deliveries, scope, host)
-        return [await self._call_one(handler, deliveries[0], scope, row, host)]
+        return [await self.call_one(handler, deliveries[0], scope, row, host)]
 
-    async def _call_one(
+    async def call_one(
         self, handler: Handler, delivery: Delivery, scope: Scope, row: Row | None, host: Host | None
     ) -> Outcome:
         """Calls the handler of a single event, or the reaction to its dead letter."""
@@ -129,11 +129,12 @@ class Caller:
             reply = await self._isolate(self._start_in_hooks, handler.function, (event, cx))
             if cx._steps and cx._steps.attempt.suspension is not None:
                 raise cx._steps.attempt.suspension
-            if failure := _outcome_of_failed_read(cx):
+            if cx._failed_read and (failure := _outcome_of_failed_read(cx)):
                 return failure
-            cx._set_reply(event, reply)
-            if cx._is_ticket_forgotten():
-                raise Unstorable(f"{_FORGOTTEN_TICKET}; return the ticket, or a reply")
+            if delivery.wants_reply:
+                cx._set_reply(event, reply)
+                if cx._is_ticket_forgotten():
+                    raise Unstorable(f"{_FORGOTTEN_TICKET}; return the ticket, or a reply")
             if cx._steps:
                 cx._steps.check_awaited()
                 cx._ack.unreached_steps = cx._steps.unreached() or None

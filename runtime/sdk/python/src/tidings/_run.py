@@ -134,6 +134,8 @@ class Run:
 
     def confirm(self, outcomes: list[Outcome]) -> None:
         with self._lock:
+            if outcomes == list(self._outcomes.values()):
+                return self._outcomes.clear()
             for outcome in outcomes:
                 if outcome.outcome != "overdue":
                     self._outcomes.pop(outcome.token, None)
@@ -224,8 +226,10 @@ class Run:
                         outcomes = await InboxCall(
                             inbox, handle, deliveries, scope, handler.timeout, self._follow_inbox
                         ).run()
-                    else:
+                    elif handler.is_batch:
                         outcomes = await caller.call(handler, deliveries, scope, self._row, self)
+                    else:
+                        outcomes = [await caller.call_one(handler, first, scope, self._row, self)]
                     if self._is_interrupted:
                         return
                 if first.given_up and outcomes[0].outcome == "unavailable":
@@ -252,10 +256,14 @@ class Run:
             # If a handler has cancelled this task, the next handler would get that cancellation.
             if not unstarted or now > last_start or self.task.cancelling():
                 return None
-            deliveries = [unstarted.popleft()]
-            self._choose_row(deliveries[0])
-            handler = self._caller.handler_of(deliveries[0])
-            if handler and handler.is_batch and self._fits_batch(deliveries[0], handler):
+            first = unstarted.popleft()
+            # A key's events are adjacent, and only the first of them comes with the state.
+            if first.state:
+                self._row = Row(first.key, first.state)
+            elif self._row and self._row.key != first.key:
+                self._row = None
+            handler, deliveries = self._caller.handler_of(first), [first]
+            if handler and handler.is_batch and self._fits_batch(first, handler):
                 while unstarted and self._fits_batch(unstarted[0], handler):
                     deliveries.append(unstarted.popleft())
             self._timeout = handler.timeout if handler else 0
@@ -296,13 +304,6 @@ class Run:
                 self._outcomes[skipped.token] = released(skipped)
             if self._row and (version := self._caller.plan.state_version) is not None:
                 self._row.apply(outcome, version)
-
-    def _choose_row(self, delivery: Delivery) -> None:
-        """The events of a key are adjacent, and only the first of them comes with the state."""
-        if delivery.state:
-            self._row = Row(delivery.key, delivery.state)
-        elif self._row and self._row.key != delivery.key:
-            self._row = None
 
     def _follow_inbox(self, deadline: float) -> None:
         """The inbox keeps its own time, so the run steps in only if the event loop is blocked."""
