@@ -48,11 +48,11 @@ create table effects (service text, note text);
 create table uniques (n int unique initially deferred);
 grant all on effects, uniques to service"""
 
-# No report leaves this process, so it stays between its commits and their acks.
+# No outcome leaves this process, so it stays between its commits and their acks.
 NEVER_ACKS = """
 import asyncio, sys, tidings
 from databases import note_and_emit, open_sources, services_of
-tidings._lease.Lease._post = lambda *_: asyncio.Event().wait()
+tidings._attempts.Attempts._send_outcomes = lambda *_: asyncio.Event().wait()
 async def main():
     async with open_sources(sys.argv[1]) as sources:
         await tidings.serve(*services_of(sources, note_and_emit))
