@@ -14,7 +14,7 @@ pub(crate) fn n_cores() -> usize {
 /// The numbers of threads of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PoolSizes {
-    /// The workers of the core runtime. With at least two, one slow task does not delay the probes.
+    /// The workers of the core runtime. Slow work runs in a turn or on the blocking pool, so it delays no probe.
     pub(crate) n_core_threads: usize,
     /// The threads that wait for the disk. They are started when they are needed.
     pub(crate) blocking_threads_max: usize,
@@ -25,8 +25,10 @@ pub(crate) struct PoolSizes {
 impl PoolSizes {
     /// The sizes for a node. A node leaves two cores to its PubSub thread and its links.
     pub(crate) fn of_node(n_cores: usize) -> Self {
+        // On two cores, a second worker would compete with the PubSub thread, and each request would wake it up.
+        let n_core_threads = if n_cores <= 2 { 1 } else { (n_cores - 2).clamp(2, 16) };
         Self {
-            n_core_threads: n_cores.saturating_sub(2).clamp(2, 16),
+            n_core_threads,
             blocking_threads_max: (2 * n_cores).clamp(16, 64),
             turns_max: (n_cores / 2).clamp(4, 16),
         }
@@ -39,8 +41,8 @@ mod tests {
 
     #[test]
     fn pools_grow_with_the_machine_within_bounds() {
-        let n_threads = [1, 4, 8, 256].map(|n_cores| PoolSizes::of_node(n_cores).n_core_threads);
-        assert_eq!(n_threads, [2, 2, 6, 16]);
+        let n_threads = [2, 3, 8, 256].map(|n_cores| PoolSizes::of_node(n_cores).n_core_threads);
+        assert_eq!(n_threads, [1, 2, 6, 16]);
         assert_eq!(PoolSizes::of_node(32), PoolSizes::of_node(256));
     }
 }
