@@ -46,8 +46,13 @@ impl KeyRuns {
 impl KeyStore<'_> {
     /// The open run, and the run with this ID. They are read together, because an ack moves a run between two maps.
     pub fn runs(self, id: Option<&str>) -> Result<KeyRuns, ReadError> {
+        self.runs_by_token(id.map(token).as_deref())
+    }
+
+    /// Like [`Self::runs`], for the token of a run's ID.
+    pub fn runs_by_token(self, run_token: Option<&str>) -> Result<KeyRuns, ReadError> {
         let mut names = vec![store_key(self.key, OPEN_RUN_MAP, OPEN_RUN_ENTRY.as_bytes())];
-        names.extend(id.map(|id| store_key(self.key, RUNS_MAP, token(id).as_bytes())));
+        names.extend(run_token.map(|it| store_key(self.key, RUNS_MAP, it.as_bytes())));
         let read = self.store.get_with_row(self.group, self.key, &names).map_err(unreadable)?;
         let WithRow { row, entries } = read.value;
         let mut entries = entries.into_iter();

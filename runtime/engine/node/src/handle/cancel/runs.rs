@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use tidings_actors::cluster::{CancelError, CancelOutcome, CancelRequest, Cancelled};
 use tidings_actors::error::CommandError;
 use tidings_state_machine::StateMachine;
@@ -16,25 +15,20 @@ use tidings_store::Store;
 use tidings_types::effect::Refused;
 use tidings_types::id::{GroupId, TypeHash};
 use tidings_types::layout::command::Command;
-use tidings_types::layout::entries::{MapEntry, keys_of_map, store_key};
 use tidings_types::layout::records::Event;
-use tidings_types::layout::row::Row;
 use tidings_types::leader_request::{CancelRuns, LeaderRequest};
-use tidings_types::limits::{
-    KEY_BYTES_MAX, KEY_CANCELLATIONS_MAX, STORE_PAGE_BYTES_MAX, STORE_PAGE_ITEMS_MAX,
-    TIMER_NAME_BYTES_MAX,
-};
+use tidings_types::limits::{KEY_BYTES_MAX, KEY_CANCELLATIONS_MAX, TIMER_NAME_BYTES_MAX};
 use tidings_types::offset::{Offset, TopicOffset};
-use tidings_types::store::{Table, successor};
 use tidings_types::workflow::{
-    CANCEL_TIMER_PREFIX, Cancellation, DeclaredWorkflow, OPEN_RUN_ENTRY, OPEN_RUN_MAP,
-    PARENT_HEADER, QUEUE_MAP, QueuedRun, RUNS_MAP, Run, RunState, TERMINATE_TIMER_PREFIX,
-    WORKFLOW_ANSWERS_TYPE, WORKFLOW_TIMER_TYPE, token,
+    CANCEL_TIMER_PREFIX, Cancellation, DeclaredWorkflow, PARENT_HEADER, QUEUE_MAP, QueuedRun, Run,
+    RunState, TERMINATE_TIMER_PREFIX, WORKFLOW_ANSWERS_TYPE, WORKFLOW_TIMER_TYPE, token,
 };
 use tokio::time::sleep;
 
 use super::{FOUND_EVENTS_MAX, ReadTopic, Scope, not_cancellable};
+use crate::error::ReadError;
 use crate::handle::parts::ServerParts;
+use crate::runs::stored::KeyStore;
 
 /// A long queue is cancelled in batches. One that gets stuck leaves capacity for the oldest runs.
 const BATCH_RUNS: usize = KEY_CANCELLATIONS_MAX / 2;
@@ -73,11 +67,14 @@ struct Backlog {
     heads: Vec<TopicOffset>,
 }
 
-/// One key's rows in the store.
-struct StoredKey<'a> {
-    store: &'a Store,
-    group: GroupId,
-    key: Bytes,
+/// Whether a caller may cancel a run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Allowed,
+    /// Its workflow is not cancellable.
+    Denied,
+    /// The caller cannot reach its start topic.
+    Hidden,
 }
 
 impl ServerParts {
@@ -95,16 +92,16 @@ impl ServerParts {
         let Backlog { starts, heads } =
             self.backlog(request, scope, key, |start| start.id() == id).await?;
         let token = token(id);
-        let find = move |stored: &StoredKey<'_>| match starts.into_iter().next() {
-            Some(start) => stored.run_of_start(start).map(Some),
-            None => stored.run(&token),
+        let find = move |stored: KeyStore<'_>| match starts.into_iter().next() {
+            Some(start) => run_of_start(stored, start).map(Some),
+            None => find_run(stored, &token),
         };
         let Some(run) = self.read_key(scope.group, key, find).await? else { return Ok(None) };
-        match scope.allows_run(request, &run) {
-            None => Ok(None),
-            Some(false) => Err(not_cancellable(request)),
-            Some(true) if run.stage == Stage::Finished => Ok(Some(Cancelled::default())),
-            Some(true) => {
+        match scope.access_to(request, &run) {
+            Access::Hidden => Ok(None),
+            Access::Denied => Err(not_cancellable(request)),
+            Access::Allowed if run.stage == Stage::Finished => Ok(Some(Cancelled::default())),
+            Access::Allowed => {
                 self.cancel_found(request, scope, key, vec![run], None, heads).await.map(Some)
             }
         }
@@ -124,12 +121,12 @@ impl ServerParts {
         let is_wanted = |start: &Event| parent.is_none() || start.header(PARENT_HEADER) == parent;
         let Backlog { starts, heads } = self.backlog(request, scope, key, is_wanted).await?;
         let wanted = parent.map(str::to_owned);
-        let find = move |stored: &StoredKey<'_>| stored.unfinished(starts, wanted.as_deref());
+        let find = move |stored: KeyStore<'_>| unfinished_runs(stored, starts, wanted.as_deref());
         let mut runs = self.read_key(scope.group, key, find).await?;
         let n_found = runs.len();
         let n_refused =
-            runs.iter().filter(|run| scope.allows_run(request, run) == Some(false)).count();
-        runs.retain(|run| scope.allows_run(request, run) == Some(true));
+            runs.iter().filter(|run| scope.access_to(request, run) == Access::Denied).count();
+        runs.retain(|run| scope.access_to(request, run) == Access::Allowed);
         // One timer reaches all children, so it is an option only if the caller may cancel them all.
         let shared = parent.filter(|token| {
             runs.len() == n_found
@@ -211,11 +208,8 @@ impl ServerParts {
         self.replica.catch_up().await.map_err(CancelError::unfinished)?;
         for _ in 0..BATCH_PAUSES_MAX {
             sleep(BATCH_PAUSE).await;
-            let row = self.read_key(edit.group, &edit.key, |stored| {
-                stored.get(Table::State(stored.group), stored.key.clone())
-            });
             let timers =
-                Row::timers_in(row.await?.unwrap_or_default()).map_err(CancelError::unfinished)?;
+                self.read_key(edit.group, &edit.key, |stored| stored.runs(None)).await?.timers;
             if timers.iter().all(|timer| !edit.timers.contains(&timer.name)) {
                 return Ok(true);
             }
@@ -303,11 +297,12 @@ impl ServerParts {
         &self,
         group: GroupId,
         key: &[u8],
-        read: impl FnOnce(&StoredKey<'_>) -> Result<T, CancelError> + Send + 'static,
+        read: impl FnOnce(KeyStore<'_>) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, CancelError> {
         let key = Bytes::copy_from_slice(key);
-        let read = move |store: &Store| Ok(read(&StoredKey { store, group, key }));
-        self.reader().read_store(read).await.map_err(CancelError::unfinished)?
+        let read = move |store: &Store| Ok(read(KeyStore { store, group, key: &key }));
+        let result = self.reader().read_store(read).await.map_err(CancelError::unfinished)?;
+        result.map_err(CancelError::unfinished)
     }
 }
 
@@ -316,18 +311,21 @@ impl Scope {
         self.workflows.is_some() && !self.topics.is_empty() && key.len() <= KEY_BYTES_MAX
     }
 
-    /// Whether the caller may cancel a run. `None` if its start topic is out of reach.
-    fn allows_run(&self, request: &CancelRequest, run: &FoundRun) -> Option<bool> {
+    fn access_to(&self, request: &CancelRequest, run: &FoundRun) -> Access {
         // Operators also reach runs whose start topic the service has left.
         let reaches_all = request.is_operator && request.target.topic().is_none();
-        self.topics
-            .iter()
-            .find(|it| it.name.shown() == run.topic || (reaches_all && it.name.is_timer_topic()))?;
-        Some(
-            self.handlers
-                .as_ref()
-                .is_none_or(|it| it.allow(&run.topic, &run.workflow) == Some(true)),
-        )
+        let reaches_run = |topic: &ReadTopic| {
+            topic.name.shown() == run.topic || (reaches_all && topic.name.is_timer_topic())
+        };
+        if !self.topics.iter().any(reaches_run) {
+            return Access::Hidden;
+        }
+        match &self.handlers {
+            Some(handlers) if handlers.allow(&run.topic, &run.workflow) != Some(true) => {
+                Access::Denied
+            }
+            _ => Access::Allowed,
+        }
     }
 
     fn activating_types(&self) -> Vec<TypeHash> {
@@ -369,84 +367,45 @@ impl FoundRun {
     }
 }
 
-impl StoredKey<'_> {
-    fn get(&self, table: Table, key: Bytes) -> Result<Option<Bytes>, CancelError> {
-        Ok(self.store.get(table, &[key]).map_err(CancelError::unfinished)?.value.pop().flatten())
-    }
-
-    fn run_in(&self, map: &str, name: &str) -> Result<Option<FoundRun>, CancelError> {
-        let value =
-            self.get(Table::Entries(self.group), store_key(&self.key, map, name.as_bytes()))?;
-        Ok(value.map(decode).transpose()?.map(FoundRun::of_stored))
-    }
-
-    fn open_run(&self) -> Result<Option<FoundRun>, CancelError> {
-        self.run_in(OPEN_RUN_MAP, OPEN_RUN_ENTRY)
-    }
-
-    fn run(&self, token: &str) -> Result<Option<FoundRun>, CancelError> {
-        for (map, name) in [(RUNS_MAP, token), (OPEN_RUN_MAP, OPEN_RUN_ENTRY), (RUNS_MAP, token)] {
-            if let Some(run) = self.run_in(map, name)?.filter(|run| run.token == token) {
-                return Ok(Some(run));
-            }
-        }
-        Ok(None)
-    }
-
-    /// The stored run that a start event joins, or else the new run.
-    fn run_of_start(&self, mut start: FoundRun) -> Result<FoundRun, CancelError> {
-        if start.stage == Stage::Active && self.open_run()?.is_some() {
-            start.stage = Stage::Behind;
-        }
-        Ok(self.run(&start.token)?.unwrap_or(start))
-    }
-
-    /// The open run, the queued runs and the runs of these starts, in that order. `parent` selects one ask's children.
-    fn unfinished(
-        &self,
-        starts: Vec<FoundRun>,
-        parent: Option<&str>,
-    ) -> Result<Vec<FoundRun>, CancelError> {
-        let is_wanted = |of_run: Option<&str>| parent.is_none() || of_run == parent;
-        let mut runs = Vec::new();
-        let mut range = keys_of_map(&self.key, QUEUE_MAP);
-        let mut has_more = true;
-        while has_more {
-            let page = self.store.scan(
-                Table::Entries(self.group),
-                &range,
-                STORE_PAGE_ITEMS_MAX,
-                STORE_PAGE_BYTES_MAX,
-            );
-            let page = page.map_err(CancelError::unfinished)?.value;
-            has_more = page.has_more;
-            for (name, value) in page.rows {
-                range.start = successor(&name);
-                let queued: QueuedRun = decode(value)?;
-                if is_wanted(queued.parent.as_deref()) {
-                    runs.extend(self.run(&queued.run)?);
-                }
-            }
-        }
-        if let Some(open) = self.open_run()? {
-            runs.insert(0, open);
-        }
-        for start in starts {
-            runs.push(self.run_of_start(start)?);
-        }
-        let mut seen = BTreeSet::new();
-        runs.retain(|run| {
-            run.stage != Stage::Finished
-                && is_wanted(run.parent.as_deref())
-                && seen.insert(run.token.clone())
-        });
-        Ok(runs)
-    }
+fn find_run(stored: KeyStore<'_>, run_token: &str) -> Result<Option<FoundRun>, ReadError> {
+    let runs = stored.runs_by_token(Some(run_token))?;
+    let open = runs.open.filter(|run| token(&run.id) == run_token);
+    Ok(open.or(runs.other).map(FoundRun::of_stored))
 }
 
-fn decode<T: DeserializeOwned>(value: Bytes) -> Result<T, CancelError> {
-    let entry = MapEntry::parse(value).map_err(CancelError::unfinished)?;
-    // The parser's error could quote the run's data.
-    serde_json::from_slice(&entry.json)
-        .map_err(|_| CancelError::unfinished("a stored run of the key is malformed"))
+/// The stored run that a start event joins, or else the new run.
+fn run_of_start(stored: KeyStore<'_>, mut start: FoundRun) -> Result<FoundRun, ReadError> {
+    if start.stage == Stage::Active && stored.runs(None)?.open.is_some() {
+        start.stage = Stage::Behind;
+    }
+    Ok(find_run(stored, &start.token)?.unwrap_or(start))
+}
+
+/// The open run, the queued runs and the runs of these starts, in that order. `parent` selects one ask's children.
+fn unfinished_runs(
+    stored: KeyStore<'_>,
+    starts: Vec<FoundRun>,
+    parent: Option<&str>,
+) -> Result<Vec<FoundRun>, ReadError> {
+    let is_wanted = |of_run: Option<&str>| parent.is_none() || of_run == parent;
+    let mut runs = Vec::new();
+    stored.scan(QUEUE_MAP, "", "", &mut |_, queued: QueuedRun| {
+        if is_wanted(queued.parent.as_deref()) {
+            runs.extend(find_run(stored, &queued.run)?);
+        }
+        Ok(true)
+    })?;
+    if let Some(open) = stored.runs(None)?.open {
+        runs.insert(0, FoundRun::of_stored(open));
+    }
+    for start in starts {
+        runs.push(run_of_start(stored, start)?);
+    }
+    let mut seen = BTreeSet::new();
+    runs.retain(|run| {
+        run.stage != Stage::Finished
+            && is_wanted(run.parent.as_deref())
+            && seen.insert(run.token.clone())
+    });
+    Ok(runs)
 }
