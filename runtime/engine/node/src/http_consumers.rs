@@ -215,15 +215,16 @@ impl Leases {
                 return Err(refusal);
             }
             let task = self.task_of(consumer, hosting);
-            let admitted = task.service.turn(|service, now| {
-                (!service.is_superseded).then(|| Admitted {
+            let admitted = task.service.turn(|service, now| -> Result<_, LeaseError> {
+                service.check_leader(now)?;
+                Ok((!service.is_superseded).then(|| Admitted {
                     service: Arc::clone(&task.service),
                     generation: service.admit(call, now),
                     fenced: Vec::new(),
                     has_claimed: service.table.claims.has_undecided(),
-                })
+                }))
             });
-            if let Some(admitted) = admitted.flatten() {
+            if let Some(admitted) = admitted.transpose()?.flatten() {
                 break admitted;
             }
             let joined = timeout_at(until + CALL_TIMEOUT, task.join()).await;

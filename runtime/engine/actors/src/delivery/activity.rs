@@ -111,13 +111,16 @@ impl WorkerActivity {
         own.set_activity(activity, now);
     }
 
-    /// Takes a client's word that a call runs.
-    pub fn note_lent(&self, call: RunningCall, activity: Activity, now: Duration) {
+    /// Takes a client's word that a call runs. Omitted progress stays as it is, because a watchdog may not know it.
+    pub fn note_lent(&self, call: RunningCall, mut activity: Activity, now: Duration) {
         let mut calls = self.0.lock();
         let known = calls.lent.iter().position(|it| it.event == call.event);
         let known = known.map(|idx| calls.lent.swap_remove(idx));
         let RunningCall { since, ran_before, .. } = call;
         let mut call = RunningCall { since, ran_before, ..known.unwrap_or(call) };
+        if activity.progress.is_none() {
+            activity.progress.clone_from(&call.activity.progress);
+        }
         call.set_activity(activity, now);
         calls.lent.push(call);
     }

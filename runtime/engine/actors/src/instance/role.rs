@@ -37,8 +37,13 @@ pub async fn start(
         let (driver, parts) = builder.build(Arc::<LeaderView>::clone(&view), transport);
         let core = Process::new(parts, driver.clocks.now());
         let core = if is_hosted { core.hosted() } else { core };
-        let role =
-            InstanceRole { driver, core, outputs: Vec::new(), metrics: Arc::clone(&metrics) };
+        let role = InstanceRole {
+            driver,
+            core,
+            outputs: Vec::new(),
+            metrics: Arc::clone(&metrics),
+            is_hosted,
+        };
         (role, InstanceParts { view, metrics })
     };
     ProcessActors::start(options, new_role).await
@@ -49,6 +54,7 @@ struct InstanceRole {
     core: Process<CommandPort>,
     outputs: Vec<Output<CommandPort>>,
     metrics: Arc<InstanceMetrics>,
+    is_hosted: bool,
 }
 
 impl InstanceRole {
@@ -73,6 +79,10 @@ impl InstanceRole {
 
     /// Counts the attempts in the report of a worker, and keeps the last failure for operators.
     fn note_report(&self, group: GroupId, report: &BatchReport) {
+        // Nothing serves a hosted instance's metrics.
+        if self.is_hosted && report.outcomes.iter().all(|it| it.result.is_success()) {
+            return;
+        }
         let process = self.driver.process();
         let group = process.catalog().groups.name_of(group);
         if let Some(message) = self.metrics.count_attempts(&group, report) {

@@ -198,6 +198,7 @@ impl Attempts {
     ) -> Result<Receipt, LeaseError> {
         let result = self.service.turn(|service, now| {
             service.note_report(now);
+            service.check_leader(now)?;
             // Otherwise the outcome of a token that was bound after the look-up would be lost.
             let mut looked_up = self.tokens.iter().zip(&self.events);
             if looked_up.any(|(token, event)| event.is_none() && service.table.get(token).is_some())

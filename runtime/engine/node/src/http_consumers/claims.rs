@@ -57,6 +57,10 @@ pub(super) struct Claims {
     named_at: BTreeMap<TopicOffset, Duration>,
     /// Whether the client has listed all its tokens, so that its other claims are obsolete.
     has_list: bool,
+    /// A token that was blamed for a crash although the client may never have read it.
+    unread: Option<Token>,
+    /// That token, once the client has returned. It is claimed only to withdraw the crash.
+    alibi: Option<Token>,
     /// Whether the replicated claims may have to change.
     is_dirty: bool,
 }
@@ -92,12 +96,19 @@ impl Claims {
             seen: HashSet::new(),
             named_at: BTreeMap::new(),
             has_list: false,
+            unread: None,
+            alibi: None,
             is_dirty: false,
         }
     }
 
     pub(super) fn has_undecided(&self) -> bool {
         !self.undecided.is_empty()
+    }
+
+    /// Whether the client has presented a token that was not open here.
+    pub(super) fn has_seen_tokens(&self) -> bool {
+        !self.seen.is_empty()
     }
 
     /// Whether [`Self::reconcile`] has work.
@@ -127,6 +138,11 @@ impl Claims {
         if self.client.can_claim {
             self.dropped.insert(token, row_hash);
         }
+    }
+
+    /// Notes an expired grant that either crashed the client at once, or was lost, or lies behind a blocked event loop.
+    pub(super) fn note_unread(&mut self, token: Token) {
+        self.unread.get_or_insert(token);
     }
 
     /// Notes that the client still has a token, whose handler may therefore still be running.
@@ -172,7 +188,8 @@ impl Claims {
 
     /// Forgets everything that is not in the client's complete list.
     pub(super) fn keep_listed(&mut self, listed: &HashSet<Token>) {
-        self.is_dirty |= !self.has_list;
+        self.alibi = self.alibi.or(self.unread.take());
+        self.is_dirty |= !self.has_list || self.alibi.is_some();
         self.has_list = true;
         self.fence(|token| !listed.contains(token));
         if !self.named_at.is_empty() {
@@ -254,7 +271,11 @@ impl Claims {
                 changes.end.push(*claim);
             }
         }
-        self.is_dirty = !self.named_at.is_empty() || !changes.end.is_empty();
+        if let Some(token) = self.alibi.take().filter(|it| !self.undecided.contains_key(&it.event))
+        {
+            changes.start.push(claimant.claim(ClaimKind::Take, &token, None));
+        }
+        self.is_dirty = !self.named_at.is_empty() || changes != ClaimChanges::default();
         changes
     }
 
@@ -331,6 +352,19 @@ mod tests {
         assert_eq!(reconcile(&mut claims, &taken, REPEAT_INTERVAL).end, taken);
         reconcile(&mut claims, &[], REPEAT_INTERVAL);
         assert!(!claims.is_dirty());
+    }
+
+    #[test]
+    fn an_unread_token_is_claimed_once_but_only_if_its_client_returns() {
+        let mut claims = Claims::new(CLIENT, OWN);
+        claims.note_unread(token(OWN, 0));
+        assert_eq!(reconcile(&mut claims, &[], START).start, []);
+        claims.keep_listed(&HashSet::new());
+        let taken = reconcile(&mut claims, &[], START).start;
+        assert!(taken.len() == 1 && claims.is_dirty());
+        assert_eq!(claims.decide(taken[0].event, Some(8)), None);
+        let changes = reconcile(&mut claims, &taken, START);
+        assert_eq!(changes, ClaimChanges { start: Vec::new(), end: taken });
     }
 
     #[test]

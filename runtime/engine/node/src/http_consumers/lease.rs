@@ -19,6 +19,8 @@ pub(super) struct Lease {
     pub(super) holder: Holder,
     pub(super) duration: Duration,
     pub(super) expires_at: Duration,
+    /// Whether the client has named one of its tokens, which proves that it has read the grant.
+    pub(super) is_received: bool,
     opened_at: Duration,
     /// The longest handler runtime that the client has reported. It includes the time at earlier hosts.
     longest_runtime: Duration,
@@ -37,6 +39,7 @@ impl Lease {
             holder,
             duration,
             expires_at: now + duration,
+            is_received: false,
             opened_at: now,
             longest_runtime: Duration::ZERO,
         }
@@ -62,6 +65,7 @@ impl Lease {
 
     pub(super) fn extend(&mut self, now: Duration) {
         self.expires_at = now + self.duration;
+        self.is_received = true;
     }
 
     pub(super) fn note_runtime(&mut self, runtime: Duration) {

@@ -9,9 +9,10 @@ use std::{fmt, mem};
 
 use parking_lot::Mutex;
 use tidings_actors::actors::abort_on_panic::AbortOnPanic;
+use tidings_actors::error::CommandError;
 use tidings_actors::status::registry::SupervisorState;
 use tidings_api::{ClientState, CrashRequest};
-use tidings_core::{Input, member};
+use tidings_core::{Input, Leader, member};
 use tidings_types::layout::acks::cut_message;
 use tidings_types::name::service_of;
 use tokio::time::sleep;
@@ -19,7 +20,7 @@ use tokio::time::sleep;
 use crate::http_consumers::claims::Standing;
 use crate::http_consumers::doorbell::News;
 use crate::http_consumers::error::LeaseError;
-use crate::http_consumers::lease::Lease;
+use crate::http_consumers::lease::{GRACE_MIN, Lease};
 use crate::http_consumers::lease_table::{LeaseTable, Membership, Requester};
 use crate::http_consumers::notice::Notice;
 use crate::http_consumers::request::{Consumer, Grant, Holder, LeaseCall, LeaseTerms};
@@ -39,6 +40,8 @@ const SILENT_LEAVE_AFTER: Duration = Duration::from_secs(60);
 const ABSENT_AFTER: Duration = Duration::from_secs(2);
 /// How long a batch waits for a subscriber's socket before it returns to the leader.
 const CONGESTED_AFTER: Duration = Duration::from_secs(1);
+/// The time without a leader after which a client is sent to another node. An election takes less.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(2);
 
 /// A service, from the time it joins its group until it leaves.
 pub(super) struct SharedService {
@@ -53,6 +56,8 @@ pub(super) struct Service {
     /// The highest `sequence` so far; `None` if the client does not list its tokens.
     sequence: Option<u64>,
     generation: Generation,
+    /// The generation in which the client last listed its tokens.
+    listed_in: Option<Generation>,
     /// The secret and the lease duration of the latest request.
     holder: Holder,
     duration: Duration,
@@ -62,6 +67,8 @@ pub(super) struct Service {
     pub(super) is_draining: bool,
     /// Whether the client has a newer instance in the group.
     pub(super) is_superseded: bool,
+    /// Since when the node has known no leader.
+    leaderless_since: Option<Duration>,
     /// When the task wakes by itself.
     pub(super) task_wakes_at: Duration,
     /// The instance's removals from the group, as of the last turn.
@@ -151,11 +158,13 @@ impl Service {
             subscriber: None,
             sequence: None,
             generation: Generation(0),
+            listed_in: None,
             holder: None,
             duration: LEAVE_AFTER,
             stop: None,
             is_draining: false,
             is_superseded: false,
+            leaderless_since: None,
             task_wakes_at: now,
             n_removals: member.instance().catalog().groups.n_removals(member.group),
             waits_until: now,
@@ -165,14 +174,15 @@ impl Service {
         }
     }
 
-    /// Whether the client sends `holding`, so that its next host will reclaim its events.
-    pub(super) const fn lists_tokens(&self) -> bool {
-        self.sequence.is_some()
+    /// Whether the client is known to take its tokens to its next host.
+    pub(super) fn can_move(&self) -> bool {
+        self.sequence.is_some() || self.table.claims.has_seen_tokens()
     }
 
     /// Whether the client's latest list is still valid. It then has no tokens that this service does not know.
     pub(super) fn knows_all_tokens(&self) -> bool {
-        self.lists_tokens() && (self.subscriber.is_some() || self.table.demand.has_requests())
+        self.listed_in == Some(self.generation)
+            && (self.subscriber.is_some() || self.table.demand.has_requests())
     }
 
     pub(super) fn is_paused(&self) -> bool {
@@ -185,6 +195,16 @@ impl Service {
         now >= self.used_at + if is_silent { SILENT_LEAVE_AFTER } else { LEAVE_AFTER }
     }
 
+    /// Fails if the node may be cut off from its cluster. The client then takes its jobs and outcomes elsewhere.
+    pub(super) fn check_leader(&self, now: Duration) -> Result<(), LeaseError> {
+        let Some(since) = self.leaderless_since else { return Ok(()) };
+        let timeout = CUT_OFF_AFTER * self.member.node.profile().timeout_factor.unwrap_or(1);
+        if now >= since + timeout && self.can_move() {
+            return Err(CommandError::NotProposed.into());
+        }
+        Ok(())
+    }
+
     /// Takes the news in a lease request, and starts to reclaim its tokens. Returns `None` for a late request.
     pub(super) fn admit(&mut self, call: &LeaseCall, now: Duration) -> Option<Generation> {
         if let Some(holding) = &call.holding {
@@ -193,6 +213,7 @@ impl Service {
             }
             self.sequence = Some(holding.sequence);
             self.end_requests(None, now);
+            self.listed_in = Some(self.generation);
             self.table.keep_listed(&holding.tokens, now);
             self.table.reclaim(&holding.tokens, now);
         }
@@ -209,7 +230,7 @@ impl Service {
         }
         self.waits_until = now;
         // The requests of a client that drains must not keep it draining for ever.
-        if self.stop.is_none() {
+        if self.stop.is_none() || self.table.claims.has_undecided() {
             self.used_at = now;
         }
         self.show_health(call.crash.as_ref(), now);
@@ -263,7 +284,8 @@ impl Service {
         }
     }
 
-    pub(super) fn note_report(&self, now: Duration) {
+    pub(super) fn note_report(&mut self, now: Duration) {
+        self.used_at = now;
         self.member.hosted.presence().note_report(now);
     }
 
@@ -291,6 +313,7 @@ impl Service {
 
     /// Checks the client's liveness and permissions. Returns the expired leases, which the caller must end.
     pub(super) fn check(&mut self, now: Duration) -> Vec<Lease> {
+        self.follow_leader(now);
         self.check_subscriber(now);
         let has_workers = self.member.consumer.plan.workers.is_some();
         if has_workers && (self.table.has_leases() || self.is_paused()) {
@@ -305,7 +328,13 @@ impl Service {
             self.request_new_list(now);
         }
         self.table.excuse_silence(now);
-        self.detach(|_, lease| lease.expires_at <= now, now)
+        let expired = self.detach(|_, lease| lease.expires_at <= now, now);
+        let reported_at = self.member.hosted.presence().reported_at();
+        let unread = expired.iter().filter(|it| !it.is_received && it.is_abandoned(reported_at));
+        if let Some(event) = unread.flat_map(Lease::iter).next() {
+            self.table.claims.note_unread(event.token);
+        }
+        expired
     }
 
     /// Tells the client at once that its read model has caught up, or has fallen behind.
@@ -355,7 +384,7 @@ impl Service {
 
     /// Makes the client list its tokens before it gets more events, which it might otherwise be running already.
     fn request_new_list(&mut self, now: Duration) {
-        if self.lists_tokens() {
+        if self.sequence.is_some() {
             self.end_requests(None, now);
         }
     }
@@ -415,11 +444,7 @@ impl Service {
     /// Answers the requests that are due, and adapts the number of workers.
     fn advance(&mut self, now: Duration) {
         let has_requests = self.table.demand.has_requests();
-        if has_requests
-            || self.subscriber.is_some()
-            || self.table.has_leases()
-            || self.table.claims.has_undecided()
-        {
+        if has_requests || self.subscriber.is_some() || self.table.has_leases() {
             self.used_at = now;
         }
         self.table.demand.is_subscribed =
@@ -449,6 +474,19 @@ impl Service {
             };
             if request.reply.reply.send(Ok(grant)).is_err() {
                 self.disconnected(now);
+            }
+        }
+    }
+
+    fn follow_leader(&mut self, now: Duration) {
+        let is_leaderless = self.member.node.condition().leader() == Leader::Unknown;
+        self.leaderless_since = is_leaderless.then_some(self.leaderless_since.unwrap_or(now));
+        let Err(error) = self.check_leader(now) else { return };
+        self.end_requests(Some(&error), now);
+        // If the whole cluster lacks a leader, no node takes the client's heartbeats.
+        if !self.member.node.condition().is_draining() {
+            for lease in self.table.leases_mut() {
+                lease.expires_at = lease.expires_at.max(now + GRACE_MIN);
             }
         }
     }

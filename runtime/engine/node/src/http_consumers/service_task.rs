@@ -381,7 +381,7 @@ impl ServiceTask<'_> {
         let mut claims = self.turn(|service, now| {
             // Otherwise the leader would return the events to this instance.
             service.drain(now);
-            if service.lists_tokens() { service.table.keep_claims(claimant) } else { Vec::new() }
+            if service.can_move() { service.table.keep_claims(claimant) } else { Vec::new() }
         });
         if claims.is_empty() {
             return Ok(());

@@ -1,7 +1,7 @@
 //! A socket's handle to its subscription.
 
-use std::mem;
 use std::sync::Arc;
+use std::{mem, thread};
 
 use tokio::sync::Notify;
 
@@ -53,6 +53,9 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.service.turn(|service, now| service.unsubscribe(self.generation, now));
+        // A turn would mistake a socket's panic for its own, and abort the node. The subscription times out instead.
+        if !thread::panicking() {
+            self.service.turn(|service, now| service.unsubscribe(self.generation, now));
+        }
     }
 }

@@ -95,7 +95,7 @@ impl Served {
         Self::start_nodes(3, Some(&TestNetwork::new(3)), services)
     }
 
-    fn start_nodes(
+    pub(crate) fn start_nodes(
         n_nodes: u32,
         network: Option<&TestNetwork>,
         services: &[ServiceSpec],

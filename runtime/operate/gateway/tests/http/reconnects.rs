@@ -3,6 +3,7 @@
 use std::cell::Cell;
 
 use serde_json::{Value, json};
+use tidings_node::testkit::TestNetwork;
 
 use crate::clients::wait_for;
 use crate::common::{Answer, Served, pause};
@@ -100,6 +101,13 @@ fn decided(send: impl Fn() -> Answer) -> Answer {
     (0..600).map(|_| send()).find(|it| it.status != 503 || pause()).expect("still undecided")
 }
 
+/// The number of unsettled events that are blamed for a crash.
+pub(crate) fn n_crash_suspects(node: &Served) -> usize {
+    let node = node.admin.node();
+    let groups = node.core().block_on(node.read_state(|state| state.groups().snapshots()));
+    groups.unwrap().iter().map(|group| group.poison_events.len()).sum()
+}
+
 fn token(event: &Value) -> &str {
     event["token"].as_str().unwrap()
 }
@@ -191,6 +199,21 @@ fn a_job_outlives_the_crash_of_its_node() {
     ack(&nodes[1], &job, 1);
 }
 
+#[test]
+#[ignore = "takes seconds"]
+fn a_partitioned_node_sends_its_subscriber_elsewhere() {
+    let network = TestNetwork::new(3);
+    let nodes = Served::start_nodes(3, Some(&network), &[]);
+    let (client, job) = start_job(&nodes[0]);
+    let mut old = client.subscribe(&nodes[0], &job);
+    network.isolate(nodes[0].admin.node().id());
+    old.expect(0, 200);
+    assert_eq!(nodes[0].post(LEASE, &client.request(&[&job])).status, 503);
+    assert_eq!(nodes[0].post(REPORT, &heartbeat(token(&job))).status, 503);
+    let _new = client.subscribe(&nodes[1], &job);
+    ack(&nodes[2], &job, 1);
+}
+
 /// Three crashes would make a dead letter.
 #[test]
 #[ignore = "takes seconds"]
@@ -205,6 +228,54 @@ fn gaps_do_not_count_as_crashes() {
         client.subscribe(&node, &job).expect(0, 200);
     }
     ack(&node, &job, 1);
+}
+
+#[test]
+fn a_grant_that_was_never_read_is_not_a_crash_once_its_client_returns() {
+    let node = served();
+    publish(&node, &["ann"]);
+    let mut client = Client::new("a");
+    let unread = client.lease_and_freeze(&node);
+    let release = report(token(&unread), json!({"outcome": "release"}));
+    assert_eq!(decided(|| node.post(REPORT, &release)).status, 410);
+    let again = client.lease(&node);
+    assert_eq!(again["attempt"], 1);
+    assert!((0..6_000).any(|_| n_crash_suspects(&node) == 0 || pause()));
+    ack(&node, &again, 1);
+}
+
+/// A watchdog thread cannot list its client's tokens. It only sends the plan, and then repeats its report.
+#[test]
+fn an_overdue_job_behind_a_blocked_event_loop_outlives_two_restarts() {
+    let mut node = served();
+    let (mut client, job) = start_job(&node);
+    client.body["max_events"] = 0.into();
+    let overdue = report(token(&job), json!({"outcome": "overdue"}));
+    for _ in 0..2 {
+        node = node.restart();
+        assert_eq!(Client::new("b").ask(&node, &[])["events"], json!([]));
+        for _ in 0..2 {
+            let answer = decided(|| {
+                node.post(LEASE, &client.body.to_string());
+                node.post(REPORT, &overdue)
+            });
+            assert_eq!(answer.status, 200, "{}", answer.text());
+        }
+    }
+    ack(&node, &job, 1);
+}
+
+#[test]
+fn only_the_first_final_outcome_of_a_token_counts_within_one_report() {
+    let node = served();
+    let (_, job) = start_job(&node);
+    let outcomes = json!([
+        {"token": token(&job), "outcome": "overdue"},
+        {"token": token(&job), "outcome": "ack", "state": 1},
+        {"token": token(&job), "outcome": "ack", "state": 2},
+    ]);
+    assert_eq!(node.post(REPORT, &json!({"outcomes": outcomes}).to_string()).status, 200);
+    wait_for(&node, "/v1/services/mail/state?key=ann", |it| it["state"] == 1);
 }
 
 #[test]

@@ -5,15 +5,17 @@ use std::iter::repeat_with;
 use std::time::{Duration, Instant};
 
 use axum::Router;
-use serde_json::json;
+use serde_json::{Value, json};
 use tidings_gateway::limits::{
-    BODIES_BYTES_MAX, BODY_BYTES_MAX, SOCKET_LAZY_WAIT, SOCKET_MESSAGE_BYTES_MAX,
-    SOCKET_REQUESTS_MAX,
+    BODIES_BYTES_MAX, BODY_BYTES_MAX, LISTED_TOKEN_BYTES, SOCKET_LAZY_WAIT,
+    SOCKET_MESSAGE_BYTES_MAX, SOCKET_REQUESTS_MAX,
 };
 
+use crate::clients::wait_for;
 use crate::common::{Served, pause};
 use crate::frames::{EVENT, SUBSCRIPTION, Worker, ack, expect_first_attempt, program};
 use crate::leases::{LEASE, publish, wait_for_group};
+use crate::reconnects::n_crash_suspects;
 use crate::roles::Person;
 use crate::service::{Service, stateful, stateless};
 use crate::socket_client::{
@@ -257,6 +259,14 @@ fn the_changes_before_a_close_frame_are_carried_out() {
 /// The client reads nothing, so the grant waits behind pages that fill the connection.
 #[test]
 fn a_lease_that_cannot_be_written_is_given_back_without_costing_an_attempt() {
+    let (node, socket) = (0..10).find_map(|_| with_unwritten_push()).expect("nothing was pushed");
+    drop(socket);
+    expect_first_attempt(&node, 0);
+    assert_eq!(n_crash_suspects(&node), 0, "the lease has expired instead");
+}
+
+/// Returns `None` if the machine was so slow that the node paused the silent subscriber first.
+fn with_unwritten_push() -> Option<(Served, Socket)> {
     let node = served();
     assert_eq!(node.post("/v1/topics", r#"{"name":"large"}"#).status, 201);
     for _ in 0..4 {
@@ -267,11 +277,11 @@ fn a_lease_that_cannot_be_written_is_given_back_without_costing_an_attempt() {
     socket.send(&pages.collect::<Vec<_>>().concat());
     wait_for_line(&node, "/metrics", r#"{route="/v1/topics/{topic}/events",code="200"} 6"#);
     publish(&node, &["ann"]);
-    // On a very slow machine, the silent subscriber is already paused, and is granted nothing.
-    let _ = (0..100)
-        .any(|_| node.get("/v1/services/mail").json()["backlog"]["running"] == 1 || pause());
-    drop(socket);
-    expect_first_attempt(&node, 0);
+    // Only a leased event keeps a worker running.
+    let is_leased =
+        || node.get("/v1/supervisors/mail").json()[0]["children"][0]["running"]["offset"] == 0;
+    wait_for(&node, "/v1/services/mail", |service| service["workers"] == 0 || is_leased());
+    is_leased().then_some((node, socket))
 }
 
 #[test]
@@ -299,6 +309,30 @@ fn half_sent_messages_hold_only_the_quota_of_their_credential_and_further_ones_a
         refused.read().head["status"] == 201 || pause()
     };
     assert!((3..6_000).any(is_taken));
+}
+
+/// Half-sent messages leave quota for only three of the four token lists.
+#[test]
+fn a_subscription_frees_the_quota_of_its_holding_list() {
+    let node = served();
+    let ann = program(&node, "ann");
+    let mut worker = Worker::subscribe(&node, &ann.headers);
+    publish(&node, &["ann"]);
+    let event = worker.event();
+    worker.expect("report", &ack(&event), 200);
+    let holding = vec![&event["token"]; 1_000];
+    assert_eq!(json!(holding).to_string().len() / holding.len(), LISTED_TOKEN_BYTES);
+
+    let large = frame(TEXT, &vec![b' '; (QUOTA_BYTES - 3_500 * LISTED_TOKEN_BYTES) / 8]);
+    let _stalled = [(); 8].map(|()| Socket::open_with(&node, &ann.headers, &large[..1_000]));
+    let mut socket = Socket::open(&node, &ann.headers);
+    for id in 0..4 {
+        let mut request: Value = SUBSCRIPTION.parse().unwrap();
+        request["client"]["id"] = id.to_string().into();
+        request["holding"] = json!(holding);
+        socket.send(&native(id, "subscribe", "mail", &request.to_string()));
+        assert_eq!(socket.pushed(id)["fenced"][0], event["token"]);
+    }
 }
 
 #[test]

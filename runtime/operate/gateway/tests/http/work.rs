@@ -44,6 +44,11 @@ fn a_leased_event_runs_and_its_key_waits_for_it() {
     let tree = node.get("/v1/supervisors/mail").json();
     assert_eq!(tree[0]["children"][0]["running"]["offset"], 0, "{tree}");
 
+    let without_progress = json!({"running": [{"token": token, "step": "mail"}]});
+    assert_eq!(node.post(REPORT, &without_progress.to_string()).status, 200);
+    let work = wait_for(&node, WORK, "/items/0/step", &json!("mail"));
+    assert_eq!(work["items"][0]["progress"], progress);
+
     assert_eq!(node.post(REPORT, &ack(&token)).status, 200);
     let (token, _) = leased(&node.post(LEASE, ONE_EVENT));
     let dead = report(&token, json!({"outcome": "dead_letter", "error": "no address"}));
