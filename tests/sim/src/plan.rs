@@ -139,6 +139,8 @@ pub struct Plan {
     pub(crate) erases: bool,
     /// Whether the operator cancels events, and workers interrupt their handlers.
     pub(crate) cancels: bool,
+    /// Whether the instances stand for HTTP clients, which claim their running events.
+    pub(crate) has_claims: bool,
     pub(crate) shortage: Option<Shortage>,
     /// Workers per group and node.
     pub(crate) n_workers: u32,
@@ -205,8 +207,34 @@ impl Plan {
         };
         let has_shortage = matches!(seed % 6, 0 | 1 | 3) && plan.is_served() && !plan.is_steady;
         let plan = if has_shortage { plan.with_shortage(rng) } else { plan };
+        let has_claims = seed % 1_000 >= 900 && plan.is_served() && !plan.is_steady;
+        let plan = if has_claims { plan.with_claims(rng) } else { plan };
         // Tests and planted bugs name seeds from the first half of each thousand.
         if seed % 1_000 >= 500 && !plan.is_healing { plan.with_long_work(rng) } else { plan }
+    }
+
+    /// Lets clients serve all groups. A claim bypasses limits and versions, so the workload has none.
+    fn with_claims(mut self, rng: &mut SimRng) -> Self {
+        self.has_claims = true;
+        self.n_instances = self.n_instances.max(rng.between(1, 2) as usize);
+        let clients = (self.n_stores..self.n_stores + self.n_instances).collect();
+        self.serving = vec![clients; self.groups.len()];
+        self.workload = Workload::plain();
+        self.handlers.kill = 0;
+        self.shortage = None;
+        // These runs also kill leaders, which the checks of disk faults do not expect.
+        self.faults.retain(|(_, fault)| {
+            matches!(
+                fault,
+                Fault::Kill(..)
+                    | Fault::Restart(..)
+                    | Fault::Power(..)
+                    | Fault::Suspend(..)
+                    | Fault::Cut(..)
+                    | Fault::Flap(..)
+            )
+        });
+        self
     }
 
     /// Adds some of these to the plan: steps, cancellations and priorities.
@@ -350,6 +378,7 @@ impl Plan {
             // Half of these seeds also compact.
             erases: matches!(seed % 10, 2 | 5),
             cancels: false,
+            has_claims: false,
             shortage: None,
             n_workers: rng.between(1, 3) as u32,
             handlers: Handlers::random(rng),
@@ -449,6 +478,7 @@ impl Plan {
             compacts: false,
             erases: false,
             cancels: false,
+            has_claims: false,
             shortage: None,
             n_workers: 2,
             handlers: Handlers::default(),

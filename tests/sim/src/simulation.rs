@@ -8,6 +8,8 @@ mod asks;
 
 mod cancellations;
 
+mod claims;
+
 mod connect;
 
 mod crash;
@@ -94,6 +96,7 @@ pub(crate) use publish::Calls;
 use admin::AdminRequest;
 use asks::Asking;
 use cancellations::Cancellations;
+use claims::Claims;
 use disk_quotas::DiskShortage;
 use duplicates::ChosenIds;
 use erasures::Erasures;
@@ -154,6 +157,7 @@ pub(crate) struct Simulation {
     asking: Asking,
     jobs: Jobs,
     cancellations: Cancellations,
+    claims: Claims,
     /// Groups that the operator has told to forget the new event type.
     forgetting: BTreeSet<GroupId>,
     /// Whether a wall clock has ever jumped.
@@ -231,6 +235,7 @@ impl Simulation {
             asking: Asking::default(),
             jobs: Jobs::default(),
             cancellations: Cancellations::default(),
+            claims: Claims::default(),
             forgetting: BTreeSet::new(),
             has_jumped: false,
             checkpoint: None,

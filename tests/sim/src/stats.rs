@@ -140,6 +140,10 @@ counts! {
     late_cancellations,
     /// Events that stayed unsettled after their cancellation, because they had steps.
     cancelling_events,
+    /// Running events that a reconnected client has claimed.
+    claims,
+    /// Claimed events that returned to their client (I64).
+    granted_claims,
     /// Handler calls that were interrupted.
     interruptions,
     /// Handler calls that emitted to a topic which had used up its disk quota.

@@ -124,6 +124,15 @@ fn steps_and_cancellations_keep_all_invariants() {
     assert!(rare.is_empty(), "{rare:?} of {counts:?}");
 }
 
+/// Claims must keep all invariants, and both verdicts must occur.
+#[test]
+#[ignore = "slow"]
+fn claims_keep_all_invariants() {
+    let mut stats = run_all(1, 900..920);
+    stats += run_all(3, 900..910);
+    assert!(stats.granted_claims > 20 && stats.claims > stats.granted_claims + 20, "{stats:?}");
+}
+
 /// A seed must repeat a run exactly, including trace and history; otherwise a failure could not be
 /// reproduced. Another seed must give another run.
 #[test]

@@ -144,6 +144,7 @@ impl Simulation {
         self.operate_state();
         self.operate_erasures();
         self.operate_cancellations();
+        self.operate_claims();
         self.operate_recoveries();
         if let Some((at, start, _)) = self.admin.in_flight
             && self.node(at).start == start

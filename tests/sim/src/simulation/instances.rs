@@ -87,8 +87,11 @@ impl Simulation {
                 machine.admission = Some(Admission { id, incarnation, verifier });
                 self.start_process(at);
             } else {
-                let command =
-                    Command::OpenInstance { credential: Some(credential), nonce, host: None };
+                let command = Command::OpenInstance {
+                    credential: Some(credential),
+                    nonce,
+                    host: self.instance_host(),
+                };
                 self.send_input(
                     node,
                     Input::Request { request: command.into(), reply: Caller::Nobody },

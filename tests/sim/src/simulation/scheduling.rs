@@ -440,6 +440,7 @@ impl Simulation {
         let mut found = Vec::new();
         for (at, node) in self.nodes.iter().enumerate() {
             let workers = node.running.iter().flat_map(|running| &running.workers);
+            let workers = workers.filter(|(key, _)| !key.worker.is_spare());
             for (key, worker) in workers.filter(|(key, it)| key.group == group && it.is_up) {
                 let is_idle = worker.batches.running().is_none();
                 let name = WorkerName { node: node.id.get(), number: key.worker.get() };

@@ -20,8 +20,9 @@ impl Simulation {
         for group in served {
             let Some(running) = self.running_mut(at) else { return };
             if running.services.insert(group) {
-                let declaration =
+                let mut declaration =
                     self.plan.workload.declaration(self.version(at), self.plan.has_state(group));
+                declaration.client = self.client_key(at);
                 let reply = Caller::Service(group);
                 self.send_input(
                     at,
@@ -34,7 +35,8 @@ impl Simulation {
     /// Handles the reply to a join request.
     pub(crate) fn service_reply(&mut self, at: usize, group: GroupId, has_joined: bool) {
         if has_joined {
-            for worker in (0..self.plan.n_workers).map(WorkerId::new) {
+            let spare = self.client_key(at).map(|_| WorkerId::FIRST_SPARE);
+            for worker in (0..self.plan.n_workers).map(WorkerId::new).chain(spare) {
                 self.worker_up(at, WorkerKey { group, worker });
             }
         } else if let Some(running) = self.running_mut(at) {

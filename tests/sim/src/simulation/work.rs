@@ -187,8 +187,10 @@ impl Simulation {
             key: content.key,
             is_whole: content.is_whole,
             attempt: delivery.attempt,
-            epoch: Some(u64::from(delivery.epoch.get())),
+            // A claimed attempt keeps its old epoch, which I64 checks.
+            epoch: (!delivery.is_claimed).then_some(u64::from(delivery.epoch.get())),
         });
+        self.check_claim(at, key.group, delivery);
         self.attempt_started(at, key, delivery);
     }
 
