@@ -8,6 +8,8 @@
 //!
 //! A claim that is missing from the replicated state before its event arrives was rejected.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ProcessId, WorkerId};
@@ -16,7 +18,7 @@ use crate::name::CredentialName;
 use crate::offset::{GroupEpoch, TopicOffset};
 
 /// Identifies the process that runs a handler, whichever node it is connected to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClientKey(u64);
 
 /// States that a client still has an attempt of an event.
@@ -45,6 +47,17 @@ pub enum ClaimKind {
     /// Its node is draining, so the event and its key wait for the client's next instance. A seek or a cancellation
     /// does not end the wait, because the handler may still be running.
     Keep,
+}
+
+/// The attempts that, according to the log, no other client can have taken over.
+///
+/// Deliveries are not replicated, so this is all that a new leader knows about its predecessors' deliveries.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UntakenAttempts {
+    /// Each client's attempts that were delivered in this epoch or later.
+    pub since: BTreeMap<ClientKey, GroupEpoch>,
+    /// The claimed events that their previous instance has [kept](ClaimKind::Keep).
+    pub kept: BTreeSet<TopicOffset>,
 }
 
 impl ClientKey {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::answer::Answer;
-use crate::claim::Claim;
+use crate::claim::{Claim, UntakenAttempts};
 use crate::duplicate::Duplicate;
 use crate::erasure::Erasure;
 use crate::filter::EventFilters;
@@ -220,6 +220,7 @@ pub struct GroupSnapshot {
     pub poison_events: Vec<PoisonEvent>,
     /// The events that are kept for the clients that run them.
     pub claims: Vec<Claim>,
+    pub untaken: Box<UntakenAttempts>,
     /// Whether an operator paused the group.
     pub is_paused: bool,
     /// Whether it gets no events yet, because its cell was restored and does not know which partitions it still owns.

@@ -179,7 +179,7 @@ pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3_600)
 /// How often a leader checks whether events can be deleted.
 pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Largest encoded state in a checkpoint.
-pub const CHECKPOINT_BYTES_MAX: usize = 1_216 * MIB;
+pub const CHECKPOINT_BYTES_MAX: usize = 1_248 * MIB;
 /// The disk space that must remain free, or no segment is prepared. Checkpoints, index files and other programs need
 /// some.
 pub const FREE_BYTES_KEPT: u64 = 16 * MIB as u64;

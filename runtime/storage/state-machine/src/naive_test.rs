@@ -1303,6 +1303,7 @@ impl Model {
                 })
                 .collect(),
             claims: Vec::new(),
+            untaken: Box::default(),
             is_paused: group.is_paused,
             timer_topic: None,
             cell_filters: BTreeMap::new(),

@@ -24,7 +24,7 @@ use tidings_types::stack_trace::StackTrace;
 pub struct Delivery {
     pub topic: TopicId,
     pub offset: Offset,
-    /// The group's epoch at the delivery.
+    /// The group's epoch at the delivery. A claimed event keeps the epoch of its original delivery.
     pub epoch: GroupEpoch,
     /// Number of the attempt, from 1.
     pub attempt: u32,

@@ -699,6 +699,7 @@ impl World {
                 (claim.kind, claim.instance.node, deliveries.len()),
                 (ClaimKind::Take, node, 1)
             );
+            // Its handler is already running, and a pause lets running handlers finish.
             self.n_claimed += 1;
         } else {
             assert!(!is_paused, "delivered while paused");

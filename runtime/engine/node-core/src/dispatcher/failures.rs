@@ -15,4 +15,5 @@ mod poison_events;
 mod poison_events_test;
 pub(super) mod poison_turns;
 pub(super) mod reservations;
+pub(super) mod run_times;
 pub(super) mod tail;

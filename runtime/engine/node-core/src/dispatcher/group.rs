@@ -55,8 +55,6 @@ pub(super) struct GroupDispatcher {
     pub(super) outcome_queue: OutcomeQueue,
     gaps: Gaps,
     pub(super) isolation: Option<Isolation>,
-    /// Whether the latest crash has identified a poison event, which probably caused the earlier crashes too.
-    pub(super) has_found_poison: bool,
     /// The uncommitted outcomes and edits of keys; empty unless the group is stateful.
     pub(super) commits: KeyCommits,
     /// The timers of keys; `None` unless the group is stateful.

@@ -114,8 +114,10 @@ struct PoisonEvents {
     are_held: bool,
     /// How long the turn of an event with one crash lasts; `None` until the workers are known.
     first_turn_ms: Option<u64>,
-    /// How many events have started in a batch of their own.
-    n_starts: u32,
+    /// How many events were waiting when they were last released without an isolation.
+    n_released: usize,
+    /// When a crash identified a poison event, unless a process has crashed since.
+    found_ms: Option<u64>,
 }
 
 /// The events that members have reported, and that are not read yet.

@@ -47,10 +47,10 @@ const FIELDS_BYTES: usize = 64;
 /// Size of an event that was read and is not settled: its gap in the cursor, and its failed attempts.
 const UNSETTLED_EVENT_BYTES: usize = 8 + 41;
 /// The number of such events that a checkpoint has capacity for while everything else is at its limit too. The leader reads
-/// 2,000,000 for all groups and 10,000 more for each, so this covers 280 blocked groups.
-const UNSETTLED_EVENTS_BUDGETED: usize = 4_800_000;
-/// Size of a member of a group, with the count of its removals.
-const MEMBER_BYTES: usize = 28;
+/// 2,000,000 for all groups and 10,000 more for each, so this covers 300 blocked groups.
+const UNSETTLED_EVENTS_BUDGETED: usize = 5_000_000;
+/// Size of a member of a group, with its client and the count of its removals.
+const MEMBER_BYTES: usize = 44;
 /// The groups of an average instance that a checkpoint has capacity for.
 const INSTANCE_GROUPS_BUDGETED: usize = PERMISSIONS_MAX;
 /// The credentials of an average group that a checkpoint has capacity for.
@@ -266,7 +266,7 @@ mod tests {
         let node = NodeId::new(7);
         let incarnation = Incarnation::new(3);
         for n_removals in 1..=2 {
-            assert!(group.join(node, incarnation) && group.leave(node, 1));
+            assert!(group.join(node, incarnation, None) && group.leave(node, 1));
             assert_eq!(group.n_removals(node, incarnation), n_removals);
         }
         let read = StateMachine::decode(&state.encode()).unwrap();

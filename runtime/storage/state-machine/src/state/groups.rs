@@ -3,6 +3,7 @@
 pub(crate) mod claims;
 #[cfg(test)]
 mod claims_test;
+pub(crate) mod clients;
 pub(crate) mod queries;
 pub(crate) mod quota;
 pub(crate) mod table;
@@ -252,6 +253,9 @@ pub(crate) fn join(
     if node.is_instance() && !state.access().is_open(ProcessId { node, incarnation }) {
         return Err(Refused::InstanceClosed);
     }
+    let hosted_client = state.instance(node).and_then(|instance| {
+        Some(ClientKey::new(instance.credential.as_ref(), instance.host?.client?))
+    });
     let found = group_mut(&mut state.groups, group)?;
     if !node.is_instance() {
         let newest = state.nodes.entry(node).or_insert(incarnation);
@@ -266,7 +270,7 @@ pub(crate) fn join(
     }
     let client = ClientKey::of_process(ProcessId { node, incarnation });
     found.withdraw_crashes(group, client, GroupEpoch::ZERO, &mut state.quota, effects);
-    if found.join(node, incarnation) {
+    if found.join(node, incarnation, hosted_client) {
         effects.push(found.members_changed(group));
     }
     Ok(())

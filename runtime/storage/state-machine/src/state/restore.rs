@@ -52,6 +52,8 @@ impl StateMachine {
             group.members.clear();
             group.removals.clear();
             group.claims.clear();
+            group.kept_events.clear();
+            group.clients = Default::default();
             group.sole_member = None;
             group.seek_epoch = first_epoch;
             group.idle_since_ms = self.ts_ms;

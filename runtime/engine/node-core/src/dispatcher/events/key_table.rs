@@ -23,7 +23,7 @@ use std::iter::successors;
 use std::ops::RangeFrom;
 
 use tidings_types::layout::records::Event;
-use tidings_types::offset::TopicOffset;
+use tidings_types::offset::{GroupEpoch, TopicOffset};
 
 use crate::dispatcher::events::slots::Slots;
 use crate::dispatcher::events::tracked_events::{
@@ -65,6 +65,10 @@ pub(crate) struct Key {
     pub(crate) member: MemberIdx,
     /// A short hash of that member's client, because instances reuse their IDs; 0 if nobody has had the key.
     pub(crate) client_tag: u32,
+    /// The epoch since which only that client has had the key.
+    pub(crate) client_since: GroupEpoch,
+    /// Whether several clients have had the key in this term.
+    pub(crate) has_changed_client: bool,
     /// The tenant of the key; `None` if the group has no limit per tenant, or no payload was read since it got that
     /// limit.
     pub(crate) tenant: Option<TenantId>,

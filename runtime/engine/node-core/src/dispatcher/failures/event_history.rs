@@ -10,6 +10,7 @@ use tidings_types::limits::EVENT_CRASHES_MAX;
 
 use crate::dispatcher::failures::breaker_names::BreakerId;
 use crate::dispatcher::failures::held_trace::HeldTrace;
+use crate::dispatcher::failures::run_times::RunTimes;
 use crate::dispatcher::members::event_types::MemberIdx;
 
 /// The position of a failure or a success in the order in which this leader has seen them.
@@ -61,8 +62,7 @@ pub(crate) struct EventHistory {
     /// The number of processes that crashed while they handled the event. If there are any, the
     /// event is a possible poison event.
     pub(crate) n_crashes: u32,
-    /// Orders possible poison events by their latest start; 0 if this leader has not started the event.
-    pub(crate) start_number: u32,
+    pub(crate) run_times: Option<Box<RunTimes>>,
     /// Whether its isolation has ended without a crash. It gets no other one until the number of its crashes changes.
     pub(crate) is_isolation_waived: bool,
     /// Number of the redrive, if the event was a dead letter before.
@@ -86,6 +86,23 @@ impl EventHistory {
     pub(crate) fn of_earlier_term(failures: FailureRecord) -> Self {
         let last_failure = (failures.attempts > 0).then_some(ResultNumber::EARLIER_TERM);
         Self { failures, last_failure, ..Self::default() }
+    }
+
+    /// Applies a crash that was counted or taken back at this cluster time.
+    pub(crate) fn set_crashes(&mut self, n_crashes: u32, now_ms: u64) {
+        if n_crashes == 0 {
+            self.run_times = None;
+        } else if n_crashes > self.n_crashes
+            && let Some(run_times) = &mut self.run_times
+        {
+            run_times.note_crash(now_ms);
+        }
+        self.n_crashes = n_crashes;
+    }
+
+    /// Its run times, if this leader has measured any.
+    pub(crate) fn measured_run_times(&self) -> Option<RunTimes> {
+        self.run_times.as_deref().copied().filter(|it| it.n_samples > 0)
     }
 
     /// Whether an attempt has failed, or a process has crashed.

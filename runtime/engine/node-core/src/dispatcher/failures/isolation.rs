@@ -11,8 +11,8 @@
 //! does not make it a dead letter. The limits double with each attempt, so an event that crashes its process late is
 //! found in the end.
 //!
-//! Once a poison event is found, the events that crashed with it are probably harmless. If they are long jobs, the leader
-//! takes back their last crash instead of isolating each of them.
+//! Long jobs cannot be isolated one by one, because the first keeps its process busy. So only the
+//! [likeliest cause](super::run_times) is isolated. If that ends early, the leader takes the others' last crash back too.
 
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::{EVENT_CRASHES_MAX, ISOLATION_WAIT_MAX, POISON_EVENT_ALONE_MAX};
@@ -29,19 +29,16 @@ use crate::output::Notice;
 /// How often the limits of an isolation double at most. After that, a crash counts even if the isolation has ended
 /// early.
 const DOUBLINGS_MAX: u32 = 6;
-/// How long an isolation lasts once a poison event is found.
-const AFTER_POISON_MS: u64 = 5_000;
+/// The shortest time limit of an isolation, and its limit once a poison event is found.
+const SHORT_LIMIT_MS: u64 = 5_000;
 
 impl GroupDispatcher {
-    /// Notes an event's new number of crashes.
-    pub(crate) const fn note_crash_count(&mut self, n_crashes: u32) {
-        self.has_found_poison = n_crashes >= EVENT_CRASHES_MAX;
-    }
-
     /// Ends, begins or continues the isolation of this group.
     pub(crate) fn isolate(&mut self, may_deliver: bool, turn: &mut TurnContext<'_>) {
         let waiting = if may_deliver { self.scheduler.awaiting_isolation() } else { None };
-        if self.isolation.is_some_and(|isolation| !self.is_needed(isolation, waiting)) {
+        if self.isolation.is_some_and(|isolation| {
+            !self.is_needed(isolation, waiting) || self.should_move(isolation, turn)
+        }) {
             self.isolation = None;
             turn.reserved.release(turn.group);
         }
@@ -49,6 +46,14 @@ impl GroupDispatcher {
             && let Some(id) = waiting
             && let Some(member) = self.member_for_isolation(id, turn)
         {
+            // Even if it is the cause, its crash would come after the time limit.
+            if self
+                .scheduler
+                .run_times(id)
+                .is_some_and(|it| it.shortest_ms > self.limit_ms(id, true))
+            {
+                return self.end_isolation_early(id, turn);
+            }
             self.begin_isolation(id, member, turn);
         }
         let Some(isolation) = self.isolation else { return };
@@ -107,6 +112,31 @@ impl GroupDispatcher {
         waiting == Some(id) && self.scheduler.suitable_members(id).contains(&isolation.member)
     }
 
+    /// Whether an event that keeps crashing waits for a busy member, although another one is idle.
+    fn should_move(&self, isolation: Isolation, turn: &TurnContext<'_>) -> bool {
+        let is_idle = |member| self.scheduler.batches().running(member).n_batches == 0;
+        !isolation.has_started
+            && !is_idle(isolation.member)
+            && self.scheduler.find(isolation.event).is_some_and(|id| {
+                self.scheduler.keeps_crashing(id)
+                    && self.member_for_isolation(id, turn).is_some_and(is_idle)
+            })
+    }
+
+    /// How long an isolation may wait for its process, or run once it has started.
+    fn limit_ms(&self, id: TrackedId, has_started: bool) -> u64 {
+        if self.scheduler.has_found_poison() {
+            return SHORT_LIMIT_MS;
+        }
+        let n_doublings = self.n_doublings(id);
+        if !has_started {
+            return millis(ISOLATION_WAIT_MAX) << n_doublings;
+        }
+        let needed_ms = self.scheduler.run_times(id).map_or(u64::MAX, |it| 2 * it.longest_ms);
+        needed_ms
+            .clamp(SHORT_LIMIT_MS << n_doublings, millis(POISON_EVENT_ALONE_MAX) << n_doublings)
+    }
+
     /// The suitable member with the fewest events of this group.
     fn member_for_isolation(&self, id: TrackedId, turn: &TurnContext<'_>) -> Option<MemberIdx> {
         let suitable = self.scheduler.suitable_members(id).into_iter();
@@ -141,11 +171,7 @@ impl GroupDispatcher {
         has_started: bool,
         turn: &TurnContext<'_>,
     ) {
-        let limit = if has_started { POISON_EVENT_ALONE_MAX } else { ISOLATION_WAIT_MAX };
-        let n_doublings = self.n_doublings(id);
-        let is_short = self.has_found_poison && n_doublings < DOUBLINGS_MAX;
-        let until_ms =
-            turn.now_ms + if is_short { AFTER_POISON_MS } else { millis(limit) << n_doublings };
+        let until_ms = turn.now_ms + self.limit_ms(id, has_started);
         let event = self.scheduler.get(id).address();
         self.isolation = Some(Isolation { event, member, has_started, until_ms });
         self.scheduler.extend_turn(id, until_ms);
@@ -154,15 +180,16 @@ impl GroupDispatcher {
     fn end_isolation_early(&mut self, id: TrackedId, turn: &mut TurnContext<'_>) {
         self.isolation = None;
         turn.reserved.release(turn.group);
-        if self.n_doublings(id) < DOUBLINGS_MAX {
+        let has_found_poison = self.scheduler.has_found_poison();
+        if has_found_poison || self.n_doublings(id) < DOUBLINGS_MAX {
             self.retract_crash(id, EVENT_CRASHES_MAX - 2, turn);
         }
         self.scheduler.change_history(id, |history| history.is_isolation_waived = true);
-        if self.has_found_poison {
-            for other in self.scheduler.queued_for_isolation() {
+        // Without run times, the same event would be isolated after each crash.
+        if has_found_poison || self.scheduler.run_times(id).is_some() {
+            for other in self.scheduler.release_suspects(id) {
                 self.retract_crash(other, EVENT_CRASHES_MAX - 2, turn);
             }
-            self.scheduler.shorten_turns(turn.now_ms + AFTER_POISON_MS);
         }
     }
 

@@ -8,7 +8,7 @@ use tidings_types::seam::millis;
 
 use crate::dispatcher::driver_test::{NODE, World};
 
-const TICK_MS: u64 = 250;
+const TICK_MS: u64 = 100;
 
 /// Each worker of one process has a job that never ends.
 struct Jobs {
@@ -97,23 +97,38 @@ fn a_new_process_takes_a_job_while_the_old_one_is_busy() {
 }
 
 #[test]
+fn healthy_jobs_resume_together_after_a_second_crash() {
+    let mut jobs = Jobs::new(World::new(7, 8), 8);
+    jobs.crash(8);
+    jobs.pass(120_000);
+    jobs.crash(8);
+    jobs.pass(millis(CRASH_RAMP_UP));
+    assert_eq!(jobs.running().len(), 8);
+}
+
+#[test]
 fn only_the_poison_event_is_given_up_and_the_others_then_resume() {
-    for (poison, crashes_after_ms) in [(0, 20_000), (4, 20_000), (7, 20_000), (4, 500)] {
-        let mut jobs = Jobs::new(World::new(7, 8), 8);
+    for (n_jobs, poison, crashes_after_ms) in
+        [(8, 0, 20_000), (8, 4, 20_000), (8, 7, 20_000), (8, 4, 500), (200, 77, 90_000)]
+    {
+        let mut jobs = Jobs::new(World::new(7, n_jobs), n_jobs);
         let deadline_ms = jobs.world.now_ms + 15 * 60_000;
-        let mut n_crashes = 0;
-        while jobs.given_up().is_empty() {
-            assert!(jobs.world.now_ms < deadline_ms, "job {poison} is not found");
-            if jobs.running().iter().any(|it| it.offset.get() == poison) {
-                jobs.pass(crashes_after_ms);
-                jobs.crash(8);
-                n_crashes += 1;
+        for n_crashes in 1.. {
+            while jobs.running().iter().all(|it| it.offset.get() != poison) {
+                assert!(jobs.world.now_ms < deadline_ms, "job {poison} is not found");
+                jobs.pass(TICK_MS);
             }
-            jobs.pass(TICK_MS);
+            // Real run times vary a little.
+            jobs.pass(crashes_after_ms + n_crashes % 2 * 300);
+            jobs.crash(n_jobs);
+            assert!(n_crashes <= 6, "job {poison} keeps crashing its process");
+            if !jobs.given_up().is_empty() {
+                break;
+            }
         }
         assert_eq!(jobs.given_up(), [poison]);
-        assert!(n_crashes <= 4, "job {poison} has caused {n_crashes} crashes");
-        jobs.pass(45_000);
-        assert_eq!(jobs.running().iter().filter(|it| it.offset.get() != poison).count(), 7);
+        jobs.pass(30_000);
+        let n_running = jobs.running().iter().filter(|it| it.offset.get() != poison).count();
+        assert_eq!(n_running, n_jobs as usize - 1);
     }
 }

@@ -35,13 +35,14 @@ impl GroupDispatcher {
         let outdated = self.scheduler.claims().filter(|claim| self.is_outdated(claim)).collect();
         self.reject_claims(outdated, turn);
         self.reject_claims(self.scheduler.claims_out_of_order(), turn);
-        for Resumable { id, instance } in self.scheduler.resumable() {
+        for Resumable { id, instance, epoch } in self.scheduler.resumable() {
             if let Some(member) = self.members.find_process(instance)
                 && self.members.can_receive(member, turn.sessions)
                 && self.scheduler.has_capacity_to_resume()
             {
                 let kind = AttemptKind::of(self.scheduler.get(id));
                 self.scheduler.resume_event(id, member);
+                self.scheduler.note_held_since(id, epoch);
                 self.resume_isolation(id, member, turn);
                 self.send_batch(member, kind, &[id], turn);
             }
@@ -60,9 +61,7 @@ impl GroupDispatcher {
         let Some(id) = self.scheduler.find(claim.event) else {
             return claim.kind == ClaimKind::Take && !self.scan.is_ahead(claim.event);
         };
-        if self.scheduler.key_hash(id) != claim.key_hash
-            || self.scheduler.is_taken(id, claim.client)
-        {
+        if self.scheduler.key_hash(id) != claim.key_hash || self.scheduler.may_be_taken(id, claim) {
             return true;
         }
         match claim.kind {

@@ -38,7 +38,7 @@ impl GroupDispatcher {
         snapshot.redriven.iter().for_each(|dead_letter| self.scheduler.add_redriven(dead_letter));
         self.is_paused = snapshot.is_paused;
         self.awaits_cell = snapshot.awaits_cell;
-        self.scheduler.begin_claims(&snapshot.claims);
+        self.scheduler.load_claims(snapshot);
         self.filters.clone_from(&snapshot.filters);
         for &PoisonEvent { topic, offset, n_crashes, .. } in &snapshot.poison_events {
             self.change_history(TopicOffset { topic, offset }, |history| {
@@ -81,16 +81,16 @@ impl GroupDispatcher {
             Effect::Claimed { claims, .. } => self.scheduler.begin_claims(claims),
             Effect::ClaimsEnded { claims, .. } => self.scheduler.end_claims(claims),
             &Effect::CrashCounted { topic, offset, n_crashes, failures, .. } => {
-                self.note_crash_count(n_crashes);
+                self.scheduler.note_crash_count(n_crashes);
                 self.change_history(TopicOffset { topic, offset }, |history| {
-                    history.n_crashes = n_crashes;
+                    history.set_crashes(n_crashes, turn.now_ms);
                     history.failures = failures;
                     history.is_isolation_waived = false;
                 });
             }
             &Effect::AttemptsRenewed { event, failures, .. } => {
                 self.change_history(event, |history| {
-                    history.n_crashes = 0;
+                    history.set_crashes(0, turn.now_ms);
                     history.failures = failures;
                 });
             }
@@ -201,6 +201,7 @@ impl GroupDispatcher {
             }
         }
         self.outcome_queue.set_epoch(epoch);
+        self.scheduler.set_epoch(epoch);
         self.update_declarations();
     }
 

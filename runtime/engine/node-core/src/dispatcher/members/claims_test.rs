@@ -23,6 +23,8 @@ struct Case {
     topic: TopicId,
     /// The key of each event.
     keys: Vec<&'static str>,
+    /// The epoch of the claimed attempts.
+    epoch: GroupEpoch,
 }
 
 impl Case {
@@ -31,7 +33,8 @@ impl Case {
         let group = world.groups[0];
         let topic = world.topics[0];
         world.publish_keyed(topic, keys);
-        Self { world, group, topic, keys: keys.to_vec() }
+        let epoch = world.state.groups().snapshots()[0].epoch;
+        Self { world, group, topic, keys: keys.to_vec(), epoch }
     }
 
     /// The first event is kept for client 7. The leader learns that from the state, as after an election.
@@ -79,7 +82,7 @@ impl Case {
             key_hash: key_hash(self.keys[offset as usize].as_bytes(), ""),
             row_hash: None,
             attempt: 1,
-            epoch: GroupEpoch::FIRST,
+            epoch: self.epoch,
             client: ClientKey::new(None, 7),
             instance: ProcessId { node, incarnation: Incarnation::new(1) },
             kind,
@@ -144,6 +147,34 @@ fn a_claim_is_rejected_even_after_another_client_has_released_the_event() {
     assert!(!case.claim(0, SECOND, ClaimKind::Take));
     case.release_at_first();
     assert!(!case.claim(0, SECOND, ClaimKind::Take));
+    case.world.follow();
+    case.lead();
+    assert!(!case.claim(0, SECOND, ClaimKind::Take), "a new leader cannot rule that out");
+}
+
+#[test]
+fn a_claim_is_rejected_if_the_event_has_returned_from_another_client() {
+    let mut case = Case::in_flight_at(8);
+    case.world.leave(case.group, NODE);
+    case.world.command(Command::SetPaused { group: case.group, is_paused: false });
+    case.world.transfer_all();
+    assert_eq!(case.holders()[0], Some(SECOND));
+    assert!(!case.claim(0, SECOND, ClaimKind::Take));
+}
+
+#[test]
+fn a_new_leader_accepts_a_claim_on_a_resumed_or_kept_event() {
+    for is_kept in [false, true] {
+        let mut case = Case::in_flight_at(7);
+        if is_kept {
+            assert!(case.claim(0, NODE, ClaimKind::Keep));
+            case.release_at_first();
+        }
+        case.world.follow();
+        assert!(case.claim(0, SECOND, ClaimKind::Take));
+        case.lead();
+        assert_eq!(case.claims().len(), 1);
+    }
 }
 
 #[test]

@@ -184,6 +184,9 @@ impl GroupDispatcher {
             } else {
                 is_recalled = true;
             }
+            if let ResumeAction::New(id) = action {
+                self.scheduler.note_held_since(id, event.epoch);
+            }
             if let (ResumeAction::New(id), None) = (&action, &event.result) {
                 self.resume_isolation(*id, member, turn);
             }

@@ -198,13 +198,14 @@ impl Scheduler {
         let tracked = self.get(id);
         let failures = tracked.history().map(|history| history.failures).unwrap_or_default();
         let since_ms = if failures.attempts > 0 { failures.since_ms } else { self.turn.now_ms };
+        let claimed_epoch = self.claimed_epoch(tracked.address());
         Delivery {
             topic: tracked.topic,
             offset: tracked.offset,
-            epoch,
+            epoch: claimed_epoch.unwrap_or(epoch),
             attempt: failures.attempts.saturating_add(1),
             n_uncounted: failures.n_uncounted,
-            is_claimed: self.is_claimed(tracked.address()),
+            is_claimed: claimed_epoch.is_some(),
             redrive_tag: tracked.redrive().map_or(0, |number| (number % 255) as u8 + 1),
             failing_for: Duration::from_millis(self.turn.now_ms.saturating_sub(since_ms)),
             n_crashes: tracked.n_crashes(),
@@ -340,9 +341,9 @@ impl Scheduler {
         self.table.move_to(key, None);
         self.assign_key(key, member);
         self.take_event(first, batch);
-        if is_alone {
-            self.poison_events.n_starts = self.poison_events.n_starts.wrapping_add(1);
-            self.history_mut(first).start_number = self.poison_events.n_starts;
+        if self.get(first).n_crashes() > 0 {
+            let now_ms = self.turn.now_ms;
+            self.history_mut(first).run_times.get_or_insert_default().start(now_ms);
         }
         // An event that has failed will probably fail again, and then its followers would return.
         let tracked = self.get(first);

@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use tidings_types::claim::{Claim, ClaimKind, ClientKey};
+use tidings_types::effect::GroupSnapshot;
 use tidings_types::id::ProcessId;
 use tidings_types::layout::acks::NextAttempt;
 use tidings_types::limits::{CLAIM_KEPT_FOR, GROUP_IN_FLIGHT_EVENTS_MAX};
-use tidings_types::offset::TopicOffset;
+use tidings_types::offset::{GroupEpoch, TopicOffset};
 use tidings_types::seam::millis;
 
 use super::Scheduler;
@@ -40,11 +41,23 @@ pub(super) struct Claims {
     has_unread: bool,
     /// The client tag of each member.
     client_tags: Vec<u32>,
+    epoch: GroupEpoch,
+    term_start: Option<TermStart>,
+}
+
+/// What the log said about the deliveries of earlier leaders.
+#[derive(Debug)]
+struct TermStart {
+    /// No earlier leader has issued a higher fencing token.
+    epoch: GroupEpoch,
+    untaken_since: BTreeMap<ClientKey, GroupEpoch>,
 }
 
 #[derive(Debug)]
 struct KeptEvent {
     claim: Claim,
+    /// Whether this claim is a [`ClaimKind::Keep`], or has replaced one.
+    was_kept: bool,
     /// In monotonic time, because cluster time can run faster than the clock of the client.
     until_ms: u64,
 }
@@ -54,9 +67,19 @@ struct KeptEvent {
 pub(crate) struct Resumable {
     pub(crate) id: TrackedId,
     pub(crate) instance: ProcessId,
+    pub(crate) epoch: GroupEpoch,
 }
 
 impl Claims {
+    /// Whether it is certain that no earlier leader gave the event to another client with a higher fencing token.
+    fn was_untaken(&self, claim: &Claim) -> bool {
+        self.events.get(&claim.event).is_some_and(|it| it.was_kept)
+            || self.term_start.as_ref().is_some_and(|start| {
+                start.epoch <= claim.epoch
+                    || start.untaken_since.get(&claim.client).is_some_and(|&it| it <= claim.epoch)
+            })
+    }
+
     pub(super) fn holds(&self, key_hash: u64) -> bool {
         self.keys.contains(&key_hash)
     }
@@ -84,13 +107,36 @@ impl Scheduler {
         self.claims.events.values().filter(|it| it.until_ms <= self.turn.mono_ms).map(|it| it.claim)
     }
 
+    /// The epoch in which a claimed event's attempt was first delivered.
+    pub(super) fn claimed_epoch(&self, event: TopicOffset) -> Option<GroupEpoch> {
+        self.claims.events.get(&event).map(|it| it.claim.epoch)
+    }
+
+    pub(crate) fn load_claims(&mut self, snapshot: &GroupSnapshot) {
+        self.claims.term_start.get_or_insert_with(|| TermStart {
+            epoch: snapshot.epoch,
+            untaken_since: snapshot.untaken.since.clone(),
+        });
+        self.begin_claims(&snapshot.claims);
+        for (event, kept) in &mut self.claims.events {
+            kept.was_kept |= snapshot.untaken.kept.contains(event);
+        }
+    }
+
+    pub(crate) const fn set_epoch(&mut self, epoch: GroupEpoch) {
+        self.claims.epoch = epoch;
+    }
+
     /// Keeps events for their clients. Repeating a claim does not extend it.
     pub(crate) fn begin_claims(&mut self, claims: &[Claim]) {
         let until_ms = self.turn.mono_ms + millis(CLAIM_KEPT_FOR);
         let kept = &mut self.claims.events;
         for &claim in claims {
-            if kept.get(&claim.event).is_none_or(|it| it.claim != claim) {
-                kept.insert(claim.event, KeptEvent { claim, until_ms });
+            let earlier = kept.get(&claim.event);
+            if earlier.is_none_or(|it| it.claim != claim) {
+                let was_kept =
+                    claim.kind == ClaimKind::Keep || earlier.is_some_and(|it| it.was_kept);
+                kept.insert(claim.event, KeptEvent { claim, was_kept, until_ms });
             }
         }
         self.place_claimed_keys();
@@ -114,14 +160,31 @@ impl Scheduler {
     pub(super) fn assign_key(&mut self, key: KeyId, member: MemberIdx) {
         let key = self.table.key_mut(key);
         key.member = member;
-        key.client_tag =
-            self.claims.client_tags.get(member as usize).copied().unwrap_or(NO_CLIENT_TAG);
+        let tag = self.claims.client_tags.get(member as usize).copied().unwrap_or(NO_CLIENT_TAG);
+        if key.client_tag != tag {
+            key.has_changed_client = key.client_tag != 0;
+            key.client_tag = tag;
+            key.client_since = self.claims.epoch;
+        }
     }
 
-    /// Whether somebody other than this client received an event's key last.
-    pub(crate) fn is_taken(&self, id: TrackedId, client: ClientKey) -> bool {
-        let tag = self.table.key(self.get(id).key).client_tag;
-        tag != 0 && tag != tag_of(client)
+    /// Notes that the client which has just resumed an event first received it in this epoch.
+    pub(crate) fn note_held_since(&mut self, id: TrackedId, epoch: GroupEpoch) {
+        let key = self.get(id).key;
+        let key = self.table.key_mut(key);
+        key.client_since = key.client_since.min(epoch);
+    }
+
+    /// Whether another client may have received an event's key since the claimed attempt started. Its fencing token
+    /// could be higher, so a database would reject the writes of the claimed attempt.
+    pub(crate) fn may_be_taken(&self, id: TrackedId, claim: &Claim) -> bool {
+        let key = self.table.key(self.get(id).key);
+        if key.client_tag == tag_of(claim.client) {
+            key.client_since > claim.epoch
+                && (key.has_changed_client || !self.claims.was_untaken(claim))
+        } else {
+            key.client_tag != 0 || !self.claims.was_untaken(claim)
+        }
     }
 
     /// Whether the attempt with this number may be running. Its backoff does not count, since a new leader's clock lags.
@@ -205,7 +268,7 @@ impl Scheduler {
             if let Some(id) = self.find(claim.event)
                 && self.can_resume(id)
             {
-                resumable.push(Resumable { id, instance: claim.instance });
+                resumable.push(Resumable { id, instance: claim.instance, epoch: claim.epoch });
             }
         }
         resumable

@@ -1,7 +1,9 @@
 //! Gates: why the next event of a key waits, and when its key may pass.
 
 use tidings_types::layout::acks::NextAttempt;
-use tidings_types::limits::{CRASH_RAMP_UP, GIVEN_UP_EVENTS_MAX, POISON_EVENT_ALONE_MAX};
+use tidings_types::limits::{
+    CRASH_RAMP_UP, EVENT_CRASHES_MAX, GIVEN_UP_EVENTS_MAX, POISON_EVENT_ALONE_MAX,
+};
 use tidings_types::seam::millis;
 
 use super::Scheduler;
@@ -10,6 +12,7 @@ use crate::dispatcher::events::key_table::{AttemptKind, Place, Queue};
 use crate::dispatcher::events::tracked_events::{KeyId, Stage, TrackedId};
 use crate::dispatcher::failures::breaker_names::BreakerId;
 use crate::dispatcher::failures::event_history::EventHistory;
+use crate::dispatcher::failures::run_times::RunTimes;
 use crate::dispatcher::fairness::priority_classes::PriorityClass;
 use crate::dispatcher::members::event_types::Restriction;
 
@@ -24,6 +27,12 @@ const READY_FOR_TYPE_MAX: usize = 256;
 const CRASHES_SHIFT: u32 = 56;
 /// The shortest turn of a possible poison event.
 const POISON_TURN_MIN_MS: u64 = 100;
+/// The fewest turns into which a ramp-up after repeated crashes is divided.
+const RAMP_TURNS_MIN: usize = 8;
+/// How often that ramp-up doubles at most.
+const RAMP_DOUBLINGS_MAX: u8 = 4;
+/// The time within which the log normally applies a change of crash counts.
+const CRASH_COMMIT_MS: u64 = 1_000;
 
 const fn at(queue: Queue, rank: u64) -> Option<Place> {
     Some(Place { queue, rank })
@@ -223,14 +232,14 @@ impl Scheduler {
         if n_crashes == 0 || self.poison_events.turns.contains_key(&id) {
             return None;
         }
-        // Only the first isolation after a restart is sure to find an idle process. It goes to the likeliest cause: the
-        // event that started last. Of the other events, those with few crashes are probably harmless, so they go first.
-        let rank = if !history.needs_isolation() {
-            u64::from(n_crashes.min(u8::MAX.into())) << CRASHES_SHIFT | order
-        } else if history.start_number > 0 {
-            u64::from(u32::MAX - history.start_number)
+        // Only the first isolation after a restart is sure to find an idle process. It goes to the likeliest cause.
+        // Of the other events, those with few crashes are probably harmless, so they go first.
+        let run_times = history.measured_run_times();
+        let rank = if history.needs_isolation() {
+            run_times.map_or(order, RunTimes::suspicion_rank)
         } else {
-            u64::from(u32::MAX) + order
+            u64::from(n_crashes.min(u8::MAX.into())) << CRASHES_SHIFT
+                | run_times.map_or(order, |it| it.restart_rank(order))
         };
         at(Queue::PoisonEvent, rank)
     }
@@ -488,7 +497,7 @@ impl Scheduler {
                     .turns
                     .keys()
                     .chain([&id])
-                    .all(|&id| self.get(id).n_crashes() == 1);
+                    .all(|&id| self.get(id).n_crashes() == 1 && self.run_times(id).is_none());
             if !self.poison_events.turns.is_empty() && !has_company {
                 return;
             }
@@ -498,30 +507,51 @@ impl Scheduler {
     }
 
     pub(super) fn start_poison_event(&mut self, id: TrackedId) {
-        let turn_ms = if self.get(id).n_crashes() == 1 {
-            self.poison_events
-                .first_turn_ms
-                .unwrap_or(millis(CRASH_RAMP_UP))
-                .max(POISON_TURN_MIN_MS)
-        } else {
+        let PoisonEvents { first_turn_ms, n_released, .. } = self.poison_events;
+        let turn_ms = if self.get(id).n_crashes() != 1 {
             millis(POISON_EVENT_ALONE_MAX)
+        } else if let Some(run_times) = self.run_times(id) {
+            // The further apart the jobs start, the more the next crash tells about its cause.
+            let n_doublings = if self.has_found_poison() { 0 } else { run_times.n_samples - 1 };
+            let ramp_ms = millis(CRASH_RAMP_UP) << n_doublings.min(RAMP_DOUBLINGS_MAX);
+            ramp_ms / n_released.max(RAMP_TURNS_MIN) as u64
+        } else {
+            first_turn_ms.unwrap_or(millis(CRASH_RAMP_UP))
         };
-        self.poison_events.turns.insert(id, self.turn.now_ms + turn_ms);
+        self.poison_events.turns.insert(id, self.turn.now_ms + turn_ms.max(POISON_TURN_MIN_MS));
     }
 
-    /// The events that have yet to start their isolation.
-    pub(crate) fn queued_for_isolation(&self) -> Vec<TrackedId> {
-        let queues = self.table.queues();
-        let keys = queues.keys(Queue::PoisonEvent).chain(queues.keys(Queue::Isolation));
+    pub(crate) fn run_times(&self, id: TrackedId) -> Option<RunTimes> {
+        self.get(id).history()?.measured_run_times()
+    }
+
+    /// Whether the latest crash has identified a poison event, which probably caused the earlier crashes too.
+    pub(crate) const fn has_found_poison(&self) -> bool {
+        self.poison_events.found_ms.is_some()
+    }
+
+    /// Notes an event's new number of crashes.
+    pub(crate) fn note_crash_count(&mut self, n_crashes: u32) {
+        let now_ms = self.turn.now_ms;
+        if n_crashes >= EVENT_CRASHES_MAX {
+            self.poison_events.found_ms = Some(now_ms);
+        } else if n_crashes == EVENT_CRASHES_MAX - 1 {
+            self.poison_events.found_ms.take_if(|found_ms| *found_ms + CRASH_COMMIT_MS < now_ms);
+        }
+    }
+
+    /// Returns the events that wait for an isolation behind this one, which keeps the turn until the log has taken
+    /// their last crash back.
+    pub(crate) fn release_suspects(&mut self, first: TrackedId) -> Vec<TrackedId> {
+        let turns = [(first, self.turn.now_ms + CRASH_COMMIT_MS)].into();
+        let before = std::mem::replace(&mut self.poison_events.turns, turns);
+        for id in before.into_keys().chain([first]) {
+            self.place(self.get(id).key);
+        }
+        self.poison_events.n_released = self.table.queues().len(Queue::PoisonEvent);
+        let keys = self.table.queues().keys(Queue::PoisonEvent);
         let ids = keys.filter_map(|key| self.table.key(key).first());
         ids.filter(|&id| self.needs_isolation(id)).collect()
-    }
-
-    /// Ends the current turns by this time at the latest.
-    pub(crate) fn shorten_turns(&mut self, until_ms: u64) {
-        for end_ms in self.poison_events.turns.values_mut() {
-            *end_ms = until_ms.min(*end_ms);
-        }
     }
 
     /// Lets an event that has its turn keep it until this time.

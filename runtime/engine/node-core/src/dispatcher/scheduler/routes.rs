@@ -90,7 +90,9 @@ impl Scheduler {
         let handlers = Handlers { breaker: route.breaker, member };
         match (route.purpose, self.health.of(handlers)) {
             (Purpose::AfterCrash, Health::Healthy) => {
-                self.is_stable_enough(member, key).then_some(Access::Full)
+                let has_one_crash =
+                    self.table.key(key).first().is_some_and(|id| self.get(id).n_crashes() == 1);
+                (has_one_crash && self.is_stable(member)).then_some(Access::Full)
             }
             (Purpose::Reaction | Purpose::AfterCrash, _) => None,
             (_, Health::Healthy) => self.has_waited_for_others(key).then_some(Access::Full),
@@ -105,7 +107,9 @@ impl Scheduler {
         let members = self.candidates.iter().map(|candidate| candidate.member);
         members
             .filter(|&member| restriction.is_none_or(|it| self.types.is_accepted_by(it, member)))
-            .filter(|&member| self.may_stay(id, member))
+            .filter(|&member| {
+                self.may_stay(id, member) || (self.keeps_crashing(id) && self.is_stable(member))
+            })
             .collect()
     }
 
@@ -145,10 +149,14 @@ impl Scheduler {
         self.takers(route).any(|other| 2 * own_ms < age_ms(other))
     }
 
-    fn is_stable_enough(&self, member: MemberIdx, key: KeyId) -> bool {
+    /// Whether an event was in another crash after its isolation had ended early. Older processes may never be idle.
+    pub(crate) fn keeps_crashing(&self, id: TrackedId) -> bool {
+        self.run_times(id).is_some_and(|it| it.n_samples > 1)
+    }
+
+    fn is_stable(&self, member: MemberIdx) -> bool {
         let candidate = self.candidates.iter().find(|it| it.member == member);
         candidate.is_some_and(|it| it.since_ms + STABLE_AFTER_MS <= self.turn.now_ms)
-            && self.table.key(key).first().is_some_and(|id| self.get(id).n_crashes() == 1)
     }
 
     fn has_waited_for_others(&self, key: KeyId) -> bool {

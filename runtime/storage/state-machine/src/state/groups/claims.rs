@@ -38,16 +38,16 @@ pub(crate) fn claim(
         let is_open = found.check_open(topic, offset, &state.topics).is_ok();
         match claim.kind {
             ClaimKind::Take => is_open && may_take(found, claim),
-            ClaimKind::Keep => {
-                (is_open || cancelled.contains(&claim.event)) && !has_moved(found, claim)
+            ClaimKind::Keep if is_open || cancelled.contains(&claim.event) => {
+                // The instance still has the event, so nobody has taken it, and its client knows every step.
+                found.kept_events.insert(claim.event);
+                found.steps.set_recorder(claim.event, None);
+                !has_moved(found, claim)
             }
+            ClaimKind::Keep => false,
         }
     });
     for &claim in &claims {
-        if claim.kind == ClaimKind::Keep {
-            // The instance still has the event, so its client knows every step.
-            found.steps.set_recorder(claim.event, None);
-        }
         found.claims.insert(claim.event, claim);
     }
     effects.push(Effect::Claimed { group, claims });
@@ -59,7 +59,14 @@ fn may_take(group: &Group, claim: &Claim) -> bool {
     (group.seek_epoch..=group.epoch).contains(&claim.epoch)
         && group.failures_of(claim.event.topic, claim.event.offset).is_current(claim.attempt)
         && !group.steps.has_unseen_steps(claim)
-        && group.claims.get(&claim.event).is_none_or(|other| other.client == claim.client)
+        && group.claims.get(&claim.event).is_none_or(|other| may_replace(other, claim))
+}
+
+/// Only the same client replaces a claim, and a late repeat from its older instance does not.
+fn may_replace(earlier: &Claim, claim: &Claim) -> bool {
+    earlier.client == claim.client
+        && (earlier.kind == ClaimKind::Keep
+            || earlier.instance.incarnation <= claim.instance.incarnation)
 }
 
 /// Whether the client is already taking the event to another instance.
@@ -78,11 +85,13 @@ pub(crate) fn end_claims(
     claims: Vec<Claim>,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    let current = &mut group_mut(&mut state.groups, group)?.claims;
+    let found = group_mut(&mut state.groups, group)?;
     let mut events = Vec::new();
     for claim in &claims {
-        if current.get(&claim.event) == Some(claim) {
-            current.remove(&claim.event);
+        if found.claims.get(&claim.event) == Some(claim) {
+            found.claims.remove(&claim.event);
+            found.kept_events.remove(&claim.event);
+            found.clients.note_gap(claim.client, found.epoch);
             events.push(claim.event);
         }
     }

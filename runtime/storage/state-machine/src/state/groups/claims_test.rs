@@ -1,8 +1,9 @@
 //! Tests which claims the log accepts, and which crash reports they withdraw.
 
 use tidings_types::claim::{Claim, ClaimKind, ClientKey};
-use tidings_types::effect::Refused;
-use tidings_types::layout::command::{Command, PoisonEvent, ReplayEmits};
+use tidings_types::effect::{CommandReply, Refused};
+use tidings_types::id::{Incarnation, InstanceNonce, NodeId, ProcessId};
+use tidings_types::layout::command::{Command, InstanceHost, PoisonEvent, ReplayEmits};
 use tidings_types::limits::GROUP_CLAIMS_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::step::{Step, StepHistory, StepRecord, StepResult};
@@ -72,8 +73,21 @@ fn late_commands_of_the_old_instance_spare_the_new_claim() {
     report_crash(&mut state, take.client);
     assert_eq!(n_crashes(&state), 0);
     assert_eq!(state.groups().snapshots()[0].claims, [take]);
+    assert!(state.groups().snapshots()[0].untaken.kept.contains(&take.event));
     let restored = state.for_new_cluster("lost", 1, &mut Vec::new());
     assert_eq!(restored.groups().claims(GROUP).count(), 0);
+}
+
+#[test]
+fn an_older_instance_cannot_take_an_event_back() {
+    let (mut state, old) = setup();
+    let node = NodeId::new(2);
+    let incarnation = Incarnation::new(2);
+    command(&mut state, Command::JoinGroup { group: GROUP, node, incarnation, n_removals: 0 })
+        .unwrap();
+    assert!(is_accepted(&mut state, old));
+    assert!(is_accepted(&mut state, Claim { instance: ProcessId { node, incarnation }, ..old }));
+    assert!(!is_accepted(&mut state, old));
 }
 
 #[test]
@@ -151,4 +165,45 @@ fn claims_are_bounded() {
     assert_eq!(claim((0..n_max).map(at).collect()), Ok(()));
     assert_eq!(claim(vec![at(n_max)]), Err(Refused::TooManyClaims));
     assert_eq!(claim(vec![first]), Ok(()));
+}
+
+/// Adds a hosted instance of this client, and returns the command that closes it.
+fn host(state: &mut StateMachine, client: u8) -> Command {
+    let host = InstanceHost {
+        node: NodeId::new(1),
+        incarnation: Incarnation::new(1),
+        client: Some(client.into()),
+    };
+    let nonce = InstanceNonce::new([client; 16]);
+    let opened =
+        command(state, Command::OpenInstance { credential: None, nonce, host: Some(host) });
+    let Ok(CommandReply::Instance { instance, incarnation }) = opened else { panic!("{opened:?}") };
+    command(state, Command::JoinGroup { group: GROUP, node: instance, incarnation, n_removals: 0 })
+        .unwrap();
+    Command::CloseInstance { instance, incarnation }
+}
+
+#[test]
+fn an_attempt_is_untaken_until_its_client_has_both_a_gap_and_a_rival() {
+    let client = ClientKey::new(None, 7);
+    for (has_rival, is_removed) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut state = with_events(1);
+        let close = host(&mut state, 7);
+        let epoch = state.groups[&GROUP].epoch;
+        let is_untaken =
+            |state: &StateMachine| state.groups().snapshots()[0].untaken.since[&client] <= epoch;
+        if has_rival {
+            host(&mut state, 8);
+        }
+        assert!(is_untaken(&state));
+        if is_removed {
+            command(&mut state, close).unwrap();
+            host(&mut state, 7);
+        } else {
+            report_crash(&mut state, client);
+        }
+        assert_eq!(is_untaken(&state), !has_rival);
+        host(&mut state, 9);
+        assert!(!is_untaken(&state));
+    }
 }

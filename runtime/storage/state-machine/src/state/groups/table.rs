@@ -11,7 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tidings_types::ask::is_answers_type;
 use tidings_types::cell::SENDER_GROUP;
-use tidings_types::claim::{Claim, ClaimKind, ClientKey};
+use tidings_types::claim::{Claim, ClaimKind, ClientKey, UntakenAttempts};
 use tidings_types::effect::{
     Effect, FailureRecord, GroupSnapshot, OutcomeRefused, Refused, RemovalCount,
 };
@@ -33,6 +33,7 @@ use tidings_types::workflow::WORKFLOW_TIMER_TYPE;
 use crate::state::cancellations::table::Cancellations;
 use crate::state::dead_letters::table::DeadLetters;
 use crate::state::disk::balances::Balances;
+use crate::state::groups::clients::Clients;
 use crate::state::groups::quota::Quota;
 use crate::state::groups::workflows::Workflows;
 use crate::state::keyed_state::large_states::LargeStates;
@@ -105,6 +106,9 @@ pub(crate) struct Group {
     pub(crate) suspected_crashes: BTreeMap<TopicOffset, Vec<SuspectedCrash>>,
     /// The events that are kept for the clients that run them. They may have been settled meanwhile.
     pub(crate) claims: BTreeMap<TopicOffset, Claim>,
+    /// See [`UntakenAttempts::kept`].
+    pub(crate) kept_events: BTreeSet<TopicOffset>,
+    pub(crate) clients: Clients,
     /// Cluster time at which its last member has left, or an operator has last resumed or moved it. Only valid without members.
     pub(crate) idle_since_ms: u64,
     /// The size of its keyed state. `None` unless the group is stateful.
@@ -149,6 +153,8 @@ impl Group {
             poison_events: PoisonEvents::new(),
             suspected_crashes: BTreeMap::new(),
             claims: BTreeMap::new(),
+            kept_events: BTreeSet::new(),
+            clients: Clients::default(),
             idle_since_ms: now_ms,
             state: None,
             large_states: LargeStates::default(),
@@ -240,12 +246,19 @@ impl Group {
     }
 
     /// Adds a member. Returns `false` if it was a member already.
-    pub(crate) fn join(&mut self, node: NodeId, incarnation: Incarnation) -> bool {
+    pub(crate) fn join(
+        &mut self,
+        node: NodeId,
+        incarnation: Incarnation,
+        client: Option<ClientKey>,
+    ) -> bool {
         if self.members.insert(node, incarnation) == Some(incarnation) {
             return false;
         }
         self.sole_member.take_if(|sole| sole.process != ProcessId { node, incarnation });
         self.fence();
+        self.clients.join(node, client, self.epoch);
+        self.clients.find_sole(self.members.len());
         true
     }
 
@@ -261,6 +274,8 @@ impl Group {
             let process = ProcessId { node, incarnation };
             self.sole_member = Some(SoleMember { process, untaken_from });
         }
+        self.clients.leave(node, self.epoch);
+        self.clients.find_sole(self.members.len());
         self.fence();
         true
     }
@@ -565,13 +580,16 @@ impl Group {
         if self.claims.get(&event).is_some_and(|claim| Some(claim.client) == client) {
             return None;
         }
+        if let Some(client) = client {
+            self.clients.note_gap(client, self.epoch);
+        }
         let n_before = self.poison_events.get(&event).copied().unwrap_or(0);
         if n_known < n_before || (n_before == 0 && !quota.reserve_poison_event()) {
             return None;
         }
         let n_crashes = n_before + 1;
         self.poison_events.insert(event, n_crashes);
-        // After its first crash the event was delivered alone, so it has caused this one.
+        // Any killed process causes a first crash, so only later ones use an attempt.
         let is_counted = n_before > 0;
         // A step tells a crash from a deploy by the attempt's number. A late report would fence a healthy attempt.
         let interrupts_step = !may_be_late && self.steps.has_running(event);
@@ -760,6 +778,7 @@ impl Group {
         self.seek_epoch = self.epoch;
         self.sole_member = None;
         self.claims.retain(|_, claim| claim.kind == ClaimKind::Keep);
+        self.kept_events.retain(|event| self.claims.contains_key(event));
         Ok(())
     }
 
@@ -846,6 +865,10 @@ impl Group {
                 })
                 .collect(),
             claims: self.claims.values().copied().collect(),
+            untaken: Box::new(UntakenAttempts {
+                since: self.clients.untaken_since(),
+                kept: self.kept_events.clone(),
+            }),
             is_paused: self.is_paused,
             awaits_cell: topics.is_ownership_in_doubt && ownership.is_some(),
             ownership,
