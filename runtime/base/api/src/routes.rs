@@ -78,7 +78,7 @@ routes! {
         ReadAnswers(service, ask) = GET "/v1/services/{service}/asks/{ask}/answers" for KeyReader,
             query AnswerPageQuery => 200, json AnswerPage;
         /// Say that a client drains, or has stopped.
-        StopClient(client) = POST "/v1/clients/{client}" for Credential, body StopClientRequest => 200, json Empty;
+        StopClient(client) = POST "/v1/clients/{client}" for Credential, body StopClientRequest => 200, json EmptyResult;
     }
     "socket" {
         /// Open a WebSocket with the subprotocol `tidings.v1`, which carries concurrent requests and pushed events.
@@ -107,7 +107,7 @@ routes! {
         /// Show a service with its backlog.
         ShowService(service) = GET "/v1/services/{service}" for Member => 200, json ServiceInfo;
         /// Wait up to 3 s until the service has settled an event. The status is 409 if it has not.
-        WaitUntilSettled(service) = GET "/v1/services/{service}/settled" for Member, query SettledQuery => 200, json Empty;
+        WaitUntilSettled(service) = GET "/v1/services/{service}/settled" for Member, query SettledQuery => 200, json EmptyResult;
         /// Change the limits of a service. Limits that are missing stay as they are, and a lower limit deletes nothing.
         ChangeService(service) = PUT "/v1/services/{service}" for ServiceOwner, body ServiceLimits => 200, json ServiceInfo;
         /// Remove a service with its positions and dead letters.

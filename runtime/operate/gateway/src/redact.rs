@@ -35,7 +35,7 @@ no_data! {
     CancelledInfo,
     CredentialInfo,
     DiscardInfo,
-    Empty,
+    EmptyResult,
     EraseInfo,
     ErasureList,
     ErrorCodeInfo,

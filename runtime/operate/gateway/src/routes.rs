@@ -355,6 +355,22 @@ mod tests {
         assert!(different.is_empty(), "run `cargo openapi` for {different:?}");
     }
 
+    /// Some generated clients enforce a closed schema, and would break when a newer node adds a field.
+    #[test]
+    fn no_response_has_a_closed_schema() {
+        let document: Value = serde_json::from_str(files::OPENAPI).unwrap();
+        for route in Route::ALL.iter().filter(|it| it.is_versioned()) {
+            let method = route.method().as_str().to_lowercase();
+            let responses = &document["paths"][route.pattern()][method]["responses"];
+            for response in responses.as_object().unwrap().values() {
+                let reference = &response["content"]["application/json"]["schema"]["$ref"];
+                let Some(reference) = reference.as_str() else { continue };
+                let schema = document.pointer(reference.trim_start_matches('#')).unwrap();
+                assert_ne!(schema["additionalProperties"], false, "{reference}");
+            }
+        }
+    }
+
     /// Otherwise the router could run the handler of one route with the permission of another route.
     #[test]
     fn no_path_matches_two_patterns() {

@@ -13,7 +13,7 @@ use tidings_api::routes::{
     ListStates, ListTimers, RemoveState, ResetState, SetState, ShowState, WaitUntilSettled,
 };
 use tidings_api::{
-    Empty, KeyPageQuery, KeyStateInfo, KeyStatePage, NewState, ReadStateQuery, ResetInfo,
+    EmptyResult, KeyPageQuery, KeyStateInfo, KeyStatePage, NewState, ReadStateQuery, ResetInfo,
     ResetRequest, StateEditInfo, TimerPage,
 };
 use tidings_types::name::TopicName;
@@ -43,7 +43,7 @@ pub(crate) async fn show(api: Api, call: Call<ShowState>) -> ApiResult<KeyStateI
     ok_cleared(clearance, &api.admin().keyed_states().get(&name, &key, after, with_asks).await?)
 }
 
-pub(crate) async fn wait(api: Api, call: Call<WaitUntilSettled>) -> ApiResult<Empty> {
+pub(crate) async fn wait(api: Api, call: Call<WaitUntilSettled>) -> ApiResult<EmptyResult> {
     let name = group(call.path.service)?;
     let awaited = event("event", &call.query.event)?;
     let caller = call.request.caller();
@@ -52,7 +52,7 @@ pub(crate) async fn wait(api: Api, call: Call<WaitUntilSettled>) -> ApiResult<Em
     let mut quota = caller.credential().map(reserve);
     quota.iter_mut().try_for_each(|quota| quota.grow(1))?;
     api.admin().keyed_states().wait_for_event(&name, awaited).await?;
-    ok(&Empty {})
+    ok(&EmptyResult {})
 }
 
 fn event(parameter: &str, text: &str) -> Result<AwaitedEvent, Problem> {
