@@ -192,7 +192,13 @@ impl Caller {
         let Some(secret) = self.sent_secret() else { return Ok(()) };
         let valid = node.authenticate(secret).ok_or_else(|| invalid_secret(node, secret))?;
         let current = Self::with_role(secret.clone(), valid.permissions.role);
-        current.check(node, Action::Consume(group.clone(), Vec::new())).await
+        current.check(node, Action::Consume(group.clone(), Vec::new())).await?;
+        // An administrator's instance belongs to no credential, so later reports would not find this request's leases.
+        if current.credential() != self.credential() {
+            let detail = "the credential's role has changed; repeat the request";
+            return Err(Problem::new(error_codes::NOT_PROPOSED, detail));
+        }
+        Ok(())
     }
 
     /// Checks the secret and the action against the state that this node has applied.

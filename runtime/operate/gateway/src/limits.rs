@@ -84,6 +84,8 @@ pub const LEASE_RUNS_BYTES_MAX: usize = MIB / 2;
 pub const FORWARDED_WAIT_MS: u64 = 2_000;
 /// The bytes of its credential's requests that a waiting request uses for each worker that it needs.
 pub const WORKER_BYTES: usize = 512;
+/// A token's size in a JSON list: 80 characters, two quotes and a comma.
+pub const LISTED_TOKEN_BYTES: usize = 83;
 /// The longest wait of a batch, as for Rust services.
 pub const BATCH_WAIT_MS: RangeInclusive<u64> = 0..=3_600_000;
 /// The back-offs in a plan: at most a year.

@@ -4,12 +4,13 @@ use std::pin::pin;
 
 use axum::http::HeaderMap;
 use axum::http::header::USER_AGENT;
+use bytes::Bytes;
 use serde_json::value::RawValue;
 use tidings_actors::service::asks::wants_reply;
 use tidings_actors::time::beat;
 use tidings_api::routes::{self, StopClient};
 use tidings_api::{
-    AnswerPage, Empty, EventInfo, GivenUpInfo, LeaseInfo, LeaseRequest, LeasedEventInfo,
+    AnswerPage, EmptyResult, EventInfo, GivenUpInfo, LeaseInfo, LeaseRequest, LeasedEventInfo,
     LeasedStateInfo, revision_text,
 };
 use tidings_node::credentials::quotas::Reservation;
@@ -29,12 +30,13 @@ use crate::api::answers::FirstPages;
 use crate::api::open_runs::OpenRuns;
 use crate::api::service_call::ServiceCall;
 use crate::api::{Api, ApiResult, Call, Content, cleared, ok, ok_cleared};
+use crate::body::HeldMemory;
 use crate::consumer::{client_id, consumer, lease_call, wrong};
 use crate::event_request::json_problem;
 use crate::forward::Forwardable;
 use crate::limits::{
     BODIES_BYTES_MAX, CREDENTIAL_CHECK_INTERVAL, FORWARDED_WAIT_MS, LEASE_REQUEST_BYTES_MAX,
-    WORKER_BYTES,
+    LISTED_TOKEN_BYTES, WORKER_BYTES,
 };
 use crate::problem::Problem;
 
@@ -42,6 +44,7 @@ use crate::problem::Problem;
 pub(crate) struct Feed {
     request: CheckedRequest,
     subscription: Subscription,
+    _plan_memory: HeldMemory,
 }
 
 /// A lease response. Its events are released unless the guard is kept.
@@ -82,7 +85,7 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
     cleared(clearance, content)
 }
 
-pub(crate) async fn stop_client(api: Api, call: Call<StopClient>) -> ApiResult<Empty> {
+pub(crate) async fn stop_client(api: Api, call: Call<StopClient>) -> ApiResult<EmptyResult> {
     let credential = call.request.caller().credential().cloned();
     let client = client_id(&call.path.client)?;
     let forwardable = Forwardable::of(&call.request.http);
@@ -93,7 +96,7 @@ pub(crate) async fn stop_client(api: Api, call: Call<StopClient>) -> ApiResult<E
             request.send(api.handle(), host, &body).await;
         }
     }
-    ok(&Empty {})
+    ok(&EmptyResult {})
 }
 
 impl Feed {
@@ -104,7 +107,7 @@ impl Feed {
         headers: &HeaderMap,
         notifier: Notifier,
     ) -> Result<Self, Problem> {
-        let request = CheckedRequest::new(api, call, user_agent(headers)).await?;
+        let mut request = CheckedRequest::new(api, call, user_agent(headers)).await?;
         if request.lease.holding.is_none() {
             return Err(wrong("a subscription needs client.id, plan.workers and sequence"));
         }
@@ -113,7 +116,8 @@ impl Feed {
                 pin!(api.leases().subscribe(&request.consumer, &request.lease, notifier));
             request.while_allowed(api, subscribing).await??
         };
-        Ok(Self { request, subscription })
+        let plan_memory = request.keep_only_plan(api)?;
+        Ok(Self { request, subscription, _plan_memory: plan_memory })
     }
 
     /// The service as the client names it.
@@ -151,6 +155,18 @@ impl CheckedRequest {
                 .grow(WORKER_BYTES * consumer.plan.workers.unwrap_or(lease.terms.n_events_max))?;
         }
         Ok(Self { call, consumer, lease, _workers: workers })
+    }
+
+    /// Frees the body and its tokens, which would otherwise use the caller's quota for as long as it stays subscribed.
+    /// Returns the memory that the plan still counts for.
+    fn keep_only_plan(&mut self, api: &Api) -> Result<HeldMemory, Problem> {
+        let ServiceCall { caller, body, .. } = &mut self.call;
+        let n_tokens = self.lease.holding.take().map_or(0, |it| it.tokens.len());
+        let n_plan_bytes = body.bytes.len().saturating_sub(n_tokens * LISTED_TOKEN_BYTES);
+        *body = api.memory_of(caller).hold(Bytes::new(), 0)?;
+        let mut memory = api.memory_of(caller);
+        memory.grow(n_plan_bytes)?;
+        Ok(memory)
     }
 
     async fn wait(

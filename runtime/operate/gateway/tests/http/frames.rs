@@ -239,6 +239,21 @@ fn a_lost_permission_or_role_ends_a_subscription_and_rejects_the_next_frame() {
 }
 
 #[test]
+fn a_demoted_administrator_subscribes_again_under_its_new_permissions() {
+    let node = served();
+    let root = Person::new(&node, "root", "admin", None);
+    let mut worker = Worker::subscribe(&node, &root.headers);
+    let permissions = json!({"consume": {"mail": ["users"]}, "publish": [], "role": "viewer"});
+    set_permissions(&node, "root", &permissions);
+    assert_eq!(worker.socket.expect(0, 503)["code"], "T0305");
+
+    let mut worker = Worker::subscribe(&node, &root.headers);
+    publish(&node, &["ann"]);
+    let event = worker.event();
+    worker.expect("report", &ack(&event), 200);
+}
+
+#[test]
 fn a_new_publish_rate_applies_to_an_open_socket() {
     let node = served();
     let mut worker = Worker::connect(&node, &program(&node, "ann").headers);
