@@ -154,7 +154,7 @@ async def test_sql_derives_headers_and_id_times_as_the_node_does(
     chained, v7 = {"causationid": "6"}, "01a2b4e4-b6f9-7581-917b-16545c0c6905"
     causes = {
         "plain": {},
-        v7: {"tenant": "é\0\\u0000", "CorrelationId": "c", "other": "\0"},
+        v7: {"tenant": "é\0\\u0000", "CorrelationId": "c", "other\0": "\0"},
         v7.upper(): {"kafka-key-encoding": "hex", "Kafka-Key": "not inherited"},
         v7.replace("-", ""): {"causationid": ""},
         "invalid": chained | {"causationrounds": "0000000a:2,invalid,0000000b:3"},

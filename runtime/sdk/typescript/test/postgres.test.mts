@@ -107,7 +107,7 @@ test("through PgBouncer, a repeat changes nothing, and two sources may share an 
   const pooled = ledger({ propagate: ["tenant"] }, bouncer.url).on(Job, noteAndEmit);
   const node = await start(t, [pooled], { repeatEveryEvent: true });
   for (const source of ["east", "west", "east"]) {
-    const headers = { source, Tenant: "acme", other: "x", causationid: "6" };
+    const headers = { source, Tenant: "acme", "other\0": "x", causationid: "6" };
     assert.ok(!(await node.publish(Job, source, { id: "7", headers })).isDuplicate);
     await node.advance("15m");
   }

@@ -32,11 +32,13 @@ export function emitArgument(
   plan: Plan,
   now: Date,
 ): object {
+  // Any publisher can put a NUL in a header name, which PostgreSQL cannot decode.
+  const headers = cause.headers?.filter(([name]) => !name.includes("\0"));
   return {
     service: plan.name,
     propagate: plan.options.propagate,
     now_ms: now.getTime(),
-    cause: { ...inboxKey(plan.name, cause), key: cause.key, headers: quoted(cause.headers) },
+    cause: { ...inboxKey(plan.name, cause), key: cause.key, headers: quoted(headers) },
     events: toRows(emitted).map(({ deliver_at, ...row }, index) => ({
       ...row,
       headers: quoted(emitted[index]!.headers),

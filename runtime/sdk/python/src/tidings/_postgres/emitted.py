@@ -40,11 +40,13 @@ class Emitter:
             if event.deliver_at:
                 row["delay_ms"] = int(event.deliver_at.removesuffix("ms"))
         inbox_key = InboxKey.of(self._service, cause)._asdict()
+        # Any publisher can put a NUL in a header name, which PostgreSQL cannot decode.
+        headers = [(name, value) for name, value in cause.headers if "\0" not in name]
         return {
             "service": self._service,
             "propagate": self._propagated,
             "now_ms": round(now.timestamp() * 1000),
-            "cause": {**inbox_key, "key": cause.key, "headers": _quoted(cause.headers)},
+            "cause": {**inbox_key, "key": cause.key, "headers": _quoted(headers)},
             "events": rows,
         }
 
