@@ -163,6 +163,8 @@ mod slow {
         let report = verify_in(&folder, &flags).json();
         println!("{report}");
         assert!(n_faults(&report, &["kill"]) > 0);
+        assert_eq!(report["unobserved_groups"], json!([]));
+        assert!(number(&report["delivered"]) >= number(&report["acknowledged"]));
     }
 
     #[test]
@@ -177,13 +179,43 @@ mod slow {
         assert_example_passes_verify("java");
     }
 
+    /// An earlier attempt has recorded the receipt, so the example must not charge again.
+    fn assert_a_recorded_step_is_reused(folder: &Folder, program: &str) {
+        let node = Node::started(relaxed(tidings("serve --quiet")));
+        let post = |route: &str, body: Value| -> Value {
+            let path = format!("/v1/services/payments/{route}");
+            let response = node.post(&path, "application/json", body.to_string()).unwrap();
+            response.success().unwrap().json().unwrap()
+        };
+        node.run("topic create orders");
+        let data = json!({"order_id": 1, "cents": 950});
+        let order = json!({"type": "order.placed.v1", "key": "ada", "data": data});
+        node.post_events("orders", [order]).unwrap();
+        let handler = json!({"topic": "orders", "type": "order.placed.v1"});
+        let request = json!({"plan": {"state_version": 1, "handlers": [handler]}});
+        let token = eventually(secs(60), || {
+            let lease = post("lease", request.clone());
+            lease["events"][0].get("token").cloned().ok_or_else(|| lease.to_string())
+        });
+        let step = json!({"name": "charge", "result": "first", "started_ms": 1, "duration_ms": 1});
+        post("steps/open", json!({"token": token}));
+        post("steps", json!({"token": token, "step": step}));
+        post("report", json!({"outcomes": [{"token": token, "outcome": "release"}]}));
+
+        let mut command = shell(folder, &format!("exec {program}"));
+        command.env("TIDINGS_CLIENT__SERVER", node.url());
+        let service = Process::start(command, folder.join("replay.log"));
+        let payment = eventually(secs(60), || {
+            node.try_events("payments")?.pop().ok_or_else(|| service.log())
+        });
+        assert_eq!(payment["data"]["receipt"], "first");
+        assert!(!service.log().contains("charging"), "{}", service.log());
+    }
+
     /// An operator fences the first charge. The second outlasts its lease, its node and a SIGTERM.
-    fn assert_only_fencing_interrupts_a_charge(build: &str, program: &str) {
-        let folder = Folder::new();
-        copy_into(&folder, "services/payments");
-        shell(&folder, build).text();
+    fn assert_only_fencing_interrupts_a_charge(folder: &Folder, program: &str) {
         let cluster = Cluster::started(&[RELAXED]);
-        let mut command = shell(&folder, &format!("exec {program}"));
+        let mut command = shell(folder, &format!("exec {program}"));
         command.env("TIDINGS_CLIENT__SERVER", cluster.at(&NODES).0.join(","));
         command.env("CHARGE_MS", "15000");
         let log = folder.join("payments.log");
@@ -216,16 +248,24 @@ mod slow {
         assert!(keys.len() == 2 && keys[0] == keys[1], "{}", service.log());
     }
 
-    #[test]
-    #[ignore = "slow"]
-    fn only_fencing_interrupts_the_go_example() {
-        assert_only_fencing_interrupts_a_charge("go vet -C go; go build -C go", "go/payments");
+    fn assert_no_needless_charges(build: &str, program: &str) {
+        let folder = Folder::new();
+        copy_into(&folder, "services/payments");
+        shell(&folder, build).text();
+        assert_a_recorded_step_is_reused(&folder, program);
+        assert_only_fencing_interrupts_a_charge(&folder, program);
     }
 
     #[test]
     #[ignore = "slow"]
-    fn only_fencing_interrupts_the_java_example() {
-        assert_only_fencing_interrupts_a_charge(
+    fn the_go_example_repeats_only_a_fenced_charge() {
+        assert_no_needless_charges("go vet -C go; go build -C go", "go/payments");
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn the_java_example_repeats_only_a_fenced_charge() {
+        assert_no_needless_charges(
             "mvn --quiet --file java compile dependency:copy-dependencies",
             "java -cp 'java/target/classes:java/target/dependency/*' payments.Payments",
         );

@@ -14,13 +14,16 @@ var ErrCancelled = errors.New("the event was cancelled")
 
 // Event is a leased event. Payloads stay raw, because decoding into `any` would round numbers.
 type Event struct {
-	Token  string          `json:"token"`
-	Topic  string          `json:"topic"`
-	Offset uint64          `json:"offset"`
-	Type   string          `json:"type"`
-	Key    string          `json:"key"`
-	Data   json.RawMessage `json:"data"`
-	State  struct {
+	Token   string          `json:"token"`
+	Topic   string          `json:"topic"`
+	Offset  uint64          `json:"offset"`
+	ID      string          `json:"id"`
+	Attempt int             `json:"attempt"`
+	Fence   uint64          `json:"fence"`
+	Type    string          `json:"type"`
+	Key     string          `json:"key"`
+	Data    json.RawMessage `json:"data"`
+	State   struct {
 		Value json.RawMessage `json:"value"`
 	} `json:"state"`
 }

@@ -47,6 +47,7 @@ type Worker struct {
 	service string
 	plan    Plan
 	handler Handler
+	journal *journal
 
 	mu sync.Mutex
 	// An attempt stays here, under its token, until a node has answered its report.
@@ -61,6 +62,7 @@ func NewWorker(client *Client, service string, plan Plan, handler Handler) *Work
 		service:  service,
 		plan:     plan,
 		handler:  handler,
+		journal:  openJournal(service, plan),
 		attempts: map[string]*Attempt{},
 	}
 }
@@ -142,7 +144,10 @@ func (w *Worker) start(ctx context.Context, event Event) {
 
 	go func() {
 		defer interrupt(nil)
-		w.report(ctx, event.Token, w.handle(handlerCtx, attempt))
+		call := w.journal.start(event)
+		outcome := w.handle(handlerCtx, attempt)
+		w.journal.end(call, event, outcome)
+		w.report(ctx, event.Token, outcome)
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		delete(w.attempts, event.Token)

@@ -31,6 +31,11 @@ final class Attempt {
     this.event = event;
   }
 
+  /** The event as the node sent it. */
+  JsonNode event() {
+    return event;
+  }
+
   String token() {
     return event.get("token").asText();
   }

@@ -51,7 +51,7 @@ public final class Payments {
     return UUID.randomUUID().toString();
   }
 
-  public static void main(String[] args) throws InterruptedException {
+  public static void main(String[] args) throws Exception {
     var plan = new Worker.Plan(16, 1, List.of(new Worker.Route("orders", "order.placed.v1")));
     var worker = new Worker(Client.fromEnv(), "payments", plan, Payments::pay);
     Runtime.getRuntime().addShutdownHook(new Thread(worker::stop));

@@ -49,6 +49,7 @@ final class Worker {
   private final String service;
   private final Plan plan;
   private final Handler handler;
+  private final Journal journal;
   private final String id = UUID.randomUUID().toString();
   private final ExecutorService threads = Executors.newCachedThreadPool();
   private final CompletableFuture<Void> stopped = new CompletableFuture<>();
@@ -59,11 +60,13 @@ final class Worker {
   private volatile boolean stopping;
   private long sequence;
 
-  Worker(Client client, String service, Plan plan, Handler handler) {
+  Worker(Client client, String service, Plan plan, Handler handler) throws IOException {
     this.client = client;
     this.service = service;
     this.plan = plan;
     this.handler = handler;
+    this.journal = new Journal(service);
+    plan.handlers().forEach(route -> journal.declare(route.topic(), route.type()));
   }
 
   /** Handles events until {@link #stop} is called, and then lets running handlers finish. */
@@ -137,7 +140,10 @@ final class Worker {
     threads.execute(
         () -> {
           try {
-            report(attempt.token(), handle(job));
+            long call = journal.start(attempt.event());
+            Outcome outcome = handle(job);
+            journal.end(call, attempt.event(), outcome);
+            report(attempt.token(), outcome);
           } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
           } finally {
