@@ -3,7 +3,7 @@
 import { h } from './dom.js';
 import { count, since } from './format.js';
 
-const TONES = { ready: 'soft', lost: 'bad' };
+const TONES = { ready: 'soft', lost: 'bad', revoked: 'bad' };
 
 /**
  * A table of instances, or nothing if there are none. Most of its texts come from the instances themselves.
@@ -50,8 +50,15 @@ export function instancesView(instances) {
 }
 
 /** @param {Api.Instance} instance */
+function stateLabel(instance) {
+  if (instance.is_revoked) return 'revoked';
+  return instance.silent_ms && instance.state !== 'lost' ? 'silent' : instance.state;
+}
+
+/** @param {Api.Instance} instance */
 function row(instance) {
   const { id, state, program, version, host, last_error: error } = instance;
+  const label = stateLabel(instance);
   const text = (selector, value, title = value) =>
     h(selector, h('div.cut', { title }, value || '–'));
   return h(
@@ -59,7 +66,7 @@ function row(instance) {
     { key: id },
     h('td', h('span.code', id)),
     text('td', program, `${program} ${version}`),
-    h('td', { class: TONES[state] ?? 'warn' }, instance.is_revoked ? 'revoked' : state),
+    h('td', { class: TONES[label] ?? 'warn' }, label),
     text('td.wide-only', instance.credential),
     text('td.wide-only', version),
     text('td.wide-only', host, `${host}, process ${instance.pid}, from ${instance.address}`),

@@ -29,7 +29,8 @@ pub(crate) async fn list(context: &Context) -> Result<(), CliError> {
             "no instances: a program becomes one with TIDINGS_CONNECT and TIDINGS_CREDENTIAL",
         );
         output.next(&["tidings credential create --help"]);
-    } else if instances.iter().all(|instance| instance.state == InstanceState::Ready) {
+    } else if instances.iter().all(|it| it.state == InstanceState::Ready && it.silent_ms.is_none())
+    {
         output.next(&["tidings service ls"]);
     } else {
         output.next(&["tidings status"]);
@@ -44,15 +45,7 @@ pub(crate) fn instances_table(instances: &[InstanceInfo]) -> String {
 
 fn cells(instance: &InstanceInfo, n_error_chars_max: usize) -> Vec<String> {
     let InstanceInfo {
-        id,
-        state,
-        credential,
-        program,
-        version,
-        host,
-        pid,
-        joined_services: groups,
-        ..
+        id, credential, program, version, host, pid, joined_services: groups, ..
     } = instance;
     let mut error = instance.last_error.clone().unwrap_or_default();
     if let Some((end, _)) = error.char_indices().nth(n_error_chars_max) {
@@ -60,7 +53,7 @@ fn cells(instance: &InstanceInfo, n_error_chars_max: usize) -> Vec<String> {
     }
     let cells = [
         id.clone(),
-        if instance.is_revoked { "revoked".to_owned() } else { state.to_string() },
+        state_label(instance),
         credential.clone(),
         program.clone(),
         version.clone(),
@@ -70,4 +63,28 @@ fn cells(instance: &InstanceInfo, n_error_chars_max: usize) -> Vec<String> {
         instance.last_error_at.as_ref().map_or_else(String::new, |time| format!("{time} {error}")),
     ];
     cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }).into()
+}
+
+fn state_label(instance: &InstanceInfo) -> String {
+    if instance.is_revoked {
+        "revoked".to_owned()
+    } else if instance.silent_ms.is_some() && instance.state != InstanceState::Lost {
+        "silent".to_owned()
+    } else {
+        instance.state.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_instance_is_not_listed_as_ready() {
+        let ready = InstanceInfo { state: InstanceState::Ready, ..InstanceInfo::default() };
+        assert_eq!(state_label(&ready), "ready");
+        let silent = InstanceInfo { silent_ms: Some(12_000), ..ready };
+        assert_eq!(state_label(&silent), "silent");
+        assert_eq!(state_label(&InstanceInfo { state: InstanceState::Lost, ..silent }), "lost");
+    }
 }
