@@ -116,7 +116,7 @@ function asksView(asks) {
  * One page of a map.
  * @param {string} group
  * @param {string} key
- * @param {Api.Map} summary
+ * @param {Api.StateMap} summary
  */
 function entriesView(group, key, { name: map, entries: nEntries, bytes: size }) {
   const id = JSON.stringify([group, map]);
