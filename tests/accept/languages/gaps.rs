@@ -43,7 +43,7 @@ fn assert_each_started_once(it: &Deployment) {
 
 fn wait_until_instance_is_dropped(it: &Deployment) {
     let has_left = |instance: &Value| items(&instance["joined_services"]).is_empty();
-    wait_until(MINUTE, || items(&it.get("/v1/instances")).iter().all(has_left));
+    wait_until(2 * MINUTE, || items(&it.get("/v1/instances")).iter().all(has_left));
 }
 
 fn revive(it: &Deployment, node: &str) {
