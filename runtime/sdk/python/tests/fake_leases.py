@@ -94,7 +94,7 @@ class Leases:
             "now_ms": 10**12,
             "events": [],
         }
-        first = empty | {"fenced": list(self.stale.intersection(body["holding"]))}
+        first = empty | {"fenced": list(self.stale.intersection(body.get("holding", ())))}
         if call.socket:
             await call.push(first)
             while True:

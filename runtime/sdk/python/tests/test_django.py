@@ -1,6 +1,7 @@
 """The library inside a real Django on a real PostgreSQL, and under gunicorn."""
 
 import asyncio
+import os
 import signal
 import socket
 import sys
@@ -34,7 +35,7 @@ async def node(
 ) -> TestNode:
     server.run("delete from notes")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PYTHONPATH", str(TESTS))
+    monkeypatch.setenv("PYTHONPATH", str(TESTS), prepend=os.pathsep)
     monkeypatch.setenv("DATABASE_PORT", server.port)
     # The process is the child of the reloader, which runs the service in a daemon thread.
     monkeypatch.setenv("RUN_MAIN", "true")

@@ -6,16 +6,30 @@ import signal
 import socket
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from uuid import UUID
 
+import aiohttp
 import pytest
-from support import Add, Done, Job, operate, until
+from support import Add, Done, Job, operate, python, until
 
 import tidings
 from tidings import Cx, Service
 from tidings.testing import StartNode
+
+BUSY = """
+import os, sys, tidings
+service = tidings.Service("worker", timeout=600)
+
+@service.on_any("jobs")
+%s work(job: tidings.AnyEvent, cx: tidings.Cx):
+    print("started", flush=True)
+    while not os.path.exists(sys.argv[2]):
+        cx.progress(sum(range(1000)), message="computing")
+
+tidings.run(service, server=sys.argv[1])
+"""
 
 
 @asynccontextmanager
@@ -205,3 +219,35 @@ async def test_a_job_outlasts_a_restart_of_its_node(tmp_path: Path, stop: int) -
         async with serving(tmp_path, port, stop):
             assert await asking == 3
     assert trail == ["attempt 1"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["def", "async def"])
+async def test_a_computation_is_reclaimed_while_it_runs(tmp_path: Path, kind: str) -> None:
+    """As an `async def`, it blocks the event loop while its node is killed and restarted."""
+
+    async def until_shown(route: str, text: str) -> None:
+        async with asyncio.timeout(60):
+            while True:
+                with suppress(aiohttp.ClientError):
+                    async with aiohttp.request("GET", f"{url}/v1/services/{route}") as response:
+                        if text in await response.text():
+                            return
+                await asyncio.sleep(0.2)
+
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    url, data, may_end = f"http://127.0.0.1:{port}", tmp_path / "data", tmp_path / "end"
+    async with (
+        python("-c", BUSY % kind, url, str(may_end)) as worker,
+        tidings.AsyncClient(server=url, timeout=60) as client,
+    ):
+        async with serving(data, port, signal.SIGKILL):
+            await client.publish(Job())
+            await until_shown("worker/work?state=running", "computing")
+        async with serving(data, port, signal.SIGKILL):
+            await until_shown("worker/work?state=running", "computing")
+            may_end.touch()
+            await until_shown("worker", '"lag":0')
+            worker.terminate()
+            assert (await worker.communicate())[0] == b"started\n"

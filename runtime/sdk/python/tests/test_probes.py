@@ -111,7 +111,8 @@ async def test_a_revoked_instance_is_not_ready(prober: Prober, tidings_node: Sta
 async def test_a_blocked_event_loop_fails_both_probes_until_it_runs_again(
     prober: Prober, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("_PULSE_INTERVAL", "_BLOCKED_AFTER", "_HUNG_AFTER"):
+    monkeypatch.setattr("tidings._attempts.HEARTBEAT", 0.1)
+    for name in ("_BLOCKED_AFTER", "_HUNG_AFTER"):
         monkeypatch.setattr(_probes, name, 0.1)
     async with tidings.Instance(worker(timeout=0.1), server=NO_NODE):
         time.sleep(0.31)

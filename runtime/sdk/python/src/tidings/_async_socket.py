@@ -23,6 +23,7 @@ class _Open(msgspec.Struct):
     began: float
     due: float
     on_push: Callable[[bytes | bytearray], None] | None
+    on_cancel: Callable[[str], None] | None
     has_had_grace: bool = False
 
 
@@ -62,7 +63,7 @@ class AsyncSocket(asyncio.BufferedProtocol):
         id, message = self._protocol.encode(request)
         now = monotonic()
         response: asyncio.Future[RawResponse] = asyncio.Future(loop=self._loop)
-        self._open[id] = _Open(response, now, now + limit, request.on_push)
+        self._open[id] = _Open(response, now, now + limit, request.on_push, request.on_cancel)
         self._unsent[id] = message
         if now + limit < self._timer_due:
             self._set_timer(now + limit)
@@ -132,8 +133,11 @@ class AsyncSocket(asyncio.BufferedProtocol):
         for id, response in responses.items():
             if (request := self._open.pop(id, None)) and not request.response.done():
                 request.response.set_result(response)
-        while protocol.notices:
-            self._nodes.on_notice(*protocol.notices.popleft())
+        while protocol.cancelled:
+            token = protocol.cancelled.pop()
+            for request in self._open.values():
+                if request.on_cancel:
+                    request.on_cancel(token)
         if protocol.error:
             return self._end(protocol.error)
         if protocol.is_open and self._opened_at == math.inf:

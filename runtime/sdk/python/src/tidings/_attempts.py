@@ -20,7 +20,7 @@ from ._process import Process
 from ._protocol import STALE_TOKEN, check_size
 from ._run import Run, Slot, slot_of
 from ._subscription import Subscription
-from ._transport import PATIENCE
+from ._transport import PATIENCE, Transport
 from ._wire import Grant, Outcome, OutcomeKind, Receipt, Report
 from .cx import Scope
 from .errors import Refused, Unavailable
@@ -124,9 +124,10 @@ class Attempts:
                     await self._progress.wait()
         return condition()
 
-    async def stand_in(self, post: Post) -> None:
+    async def stand_in(self, transport: Transport) -> None:
         """Does a blocked event loop's work in the watchdog's thread. Raises `Unavailable`."""
         runs = list(self.runs.copy())
+        post = partial(self._subscription.report_or_rejoin, transport)
         for run in runs:
             run.release_unstarted()
             run.time_out_if_stuck()
@@ -146,7 +147,8 @@ class Attempts:
                     if not run.running:
                         self.report_soon(run)
                 is_quiet, self._has_reported = not self._has_reported, False
-                is_needed = self.runs or (is_quiet and self._subscription.is_streaming)
+                is_working = any(run.running for run in self.runs)
+                is_needed = is_working or (is_quiet and self._subscription.is_streaming)
                 if is_needed and (heartbeat is None or heartbeat.done()):
                     heartbeat = self._spawn(self._send_heartbeat())
         finally:

@@ -149,6 +149,9 @@ class Consumer:
             for subscription in self.process.subscriptions:
                 subscription.refresh()
 
+    def cancel(self, token: str) -> None:
+        self.attempts.cancel([token])
+
     def _stop_handlers(self) -> list[asyncio.Task[None]]:
         """Returns their tasks, which may still clean up."""
         runs = [run for run in self.attempts.runs if not run.task.done()]

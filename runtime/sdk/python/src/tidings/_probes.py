@@ -1,13 +1,12 @@
 """Serves `/livez`, `/readyz` and `/metrics` from a thread, so a blocked event loop is reported."""
 
-import asyncio
 import json
 import logging
 import os
 import socket
 import threading
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 from time import monotonic
@@ -23,7 +22,6 @@ from .settings import VERSION
 log = logging.getLogger("tidings")
 
 # All times are in seconds.
-_PULSE_INTERVAL = 1.0
 _BLOCKED_AFTER = 5.0
 # Added to the longest handler timeout.
 _HUNG_AFTER = 60.0
@@ -54,7 +52,6 @@ class Probes:
         self._consumers = consumers
         self._attempts = {it.plan.name: {"success": 0, "failure": 0} for it in consumers}
         self._hung_after = max(it.plan.longest_timeout() for it in consumers) + _HUNG_AFTER
-        self._pulse = monotonic()
 
     def count(self, service: str, _event: Delivery, outcome: Outcome) -> None:
         kind = outcome.outcome
@@ -63,8 +60,8 @@ class Probes:
         elif kind not in _WAITS and (kind != "retry" or outcome.delay_ms is None):
             self._attempts[service]["failure"] += 1
 
-    @asynccontextmanager
-    async def serving(self, address: str, port: int) -> AsyncIterator[None]:
+    @contextmanager
+    def serving(self, address: str, port: int) -> Iterator[None]:
         """Raises `ServiceError` if it cannot listen."""
         try:
             server = _Server(address, port, self)
@@ -77,12 +74,10 @@ class Probes:
         # A forked child that outlives this process must not keep the port.
         os.register_at_fork(after_in_child=server.socket.close)
         threading.Thread(target=server.serve_forever, name="tidings-probes", daemon=True).start()
-        pulsing = asyncio.create_task(self._keep_pulse())
         with server:
             try:
                 yield
             finally:
-                pulsing.cancel()
                 # On Linux, this wakes the thread before its next poll.
                 with suppress(OSError):
                     server.socket.shutdown(socket.SHUT_RDWR)
@@ -99,13 +94,8 @@ class Probes:
             return _Response(200, self._metrics(), "text/plain; version=0.0.4")
         return _Response(404, "not found")
 
-    async def _keep_pulse(self) -> None:
-        while True:
-            self._pulse = monotonic()
-            await asyncio.sleep(_PULSE_INTERVAL)
-
     def _blockage(self, limit: float) -> str | None:
-        blocked = monotonic() - self._pulse - _PULSE_INTERVAL
+        blocked = monotonic() - max(it.attempts.beat_due_at for it in self._consumers)
         return f"the event loop has been blocked for {blocked:.0f} s" if blocked > limit else None
 
     def _failure(self) -> str | None:

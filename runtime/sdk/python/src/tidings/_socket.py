@@ -19,15 +19,13 @@ from websockets.typing import Subprotocol
 from websockets.uri import parse_uri
 
 from ._protocol import check_size
-from ._wire import ClientHead, NodeHead, Problem
+from ._wire import CancelNotice, ClientHead, NodeHead, Problem
 from .errors import Refused
 
 _SUBPROTOCOL = Subprotocol("tidings.v1")
 _HEAD_BYTES_MAX = 16 * 1024
 # A node that refuses the upgrade with one of these statuses would refuse any other request too.
 _GENERAL_REFUSALS = (401, 421, 429, 503)
-# A lost notice is made up for by the response to the next report.
-_NOTICES_MAX = 4096
 _DATA = (BINARY, TEXT, CONT)
 
 # At the level `DEBUG`, websockets would log the secret and all payloads.
@@ -44,6 +42,9 @@ class RawRequest(msgspec.Struct):
     headers: dict[str, str] | None = None
     # Makes the request a subscription, whose time limit ends with its first push.
     on_push: Callable[[bytes | bytearray], None] | None = None
+    # Gets the tokens of the socket's cancelled events.
+    on_cancel: Callable[[str], None] | None = None
+    needs_http: bool = False
 
 
 class RawResponse(msgspec.Struct, gc=False):
@@ -83,10 +84,10 @@ class SocketProtocol:
         self.is_open = False
         # The node will stop, and wants no further requests.
         self.is_draining = False
-        # The names and bodies of the notices, which the transport takes.
-        self.notices: deque[tuple[str, bytes]] = deque(maxlen=_NOTICES_MAX)
-        # The subscription IDs and bodies of the pushes, likewise.
+        # The subscription IDs and bodies of the pushes, which the transport takes.
         self.pushes: deque[tuple[int, bytearray]] = deque()
+        # The tokens of cancelled events, likewise.
+        self.cancelled: list[str] = []
         # The output has the answer to a ping.
         self.is_pinged = False
         # The reason why nothing more will arrive.
@@ -177,9 +178,10 @@ class SocketProtocol:
             self.pushes.append((head.push, body))
         elif head.notice is None:
             responses[head.id] = RawResponse(head.status, body)
-        else:
-            self.is_draining |= head.notice == "draining"
-            self.notices.append((head.notice, bytes(body)))
+        elif head.notice == "cancel":
+            self.cancelled.append(msgspec.json.decode(body, type=CancelNotice).token)
+        elif head.notice == "draining":
+            self.is_draining = True
 
     def _end(self, error: Exception) -> None:
         self.is_open = False

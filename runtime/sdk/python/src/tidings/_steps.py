@@ -74,7 +74,7 @@ class StepLog(Protocol):
         """When the stop of the instance interrupts the call. It is `None` before a stop."""
 
     def is_interrupted(self) -> bool:
-        """Whether a timeout, shutdown, cancellation or lost lease has cancelled the handler."""
+        """Whether a timeout, shutdown, cancellation or stale token has cancelled the handler."""
 
     async def open(self) -> OpenSteps: ...
 

@@ -7,6 +7,8 @@ import asyncio
 import logging
 import math
 import random
+from collections.abc import Awaitable
+from contextlib import suppress
 from itertools import count
 from time import monotonic
 from typing import NamedTuple, Protocol
@@ -36,6 +38,7 @@ _PAUSE_MAX = 1.0
 # A large report gets extra time for its upload.
 _BYTES_PER_SECOND_MIN = 100_000
 
+_encode = msgspec.json.Encoder().encode
 _decode_grant = msgspec.json.Decoder(Grant).decode
 
 
@@ -51,6 +54,8 @@ class Subscriber(Protocol):
     def holding(self) -> list[str]: ...
 
     def accept(self, grant: Grant, expires_at: float) -> None: ...
+
+    def cancel(self, token: str) -> None: ...
 
 
 class Subscription:
@@ -68,7 +73,8 @@ class Subscription:
         self.error: str | None = "no node has answered"
         # Whether that error is a node's rejection, as opposed to an outage.
         self.is_rejected = False
-        self._plan = msgspec.Raw(msgspec.json.encode(plan.to_json()))
+        self._plan = msgspec.Raw(_encode(plan.to_json()))
+        self._path = f"/v1/services/{plan.name}"
         self._identity = identity
         self._transport = transport
         self._subscriber = subscriber
@@ -112,7 +118,7 @@ class Subscription:
         """Tries once at the subscribed node, and leaves that node if reports keep failing."""
         node, sent_at = self._node, monotonic()
         try:
-            receipt = await post_report(self._transport, node, self.name, body, is_lazy)
+            receipt = await self._post_report(self._transport, node, body, is_lazy)
         except Unavailable as error:
             is_latest = self.is_streaming and sent_at > self._confirmed_at
             if is_latest and not isinstance(error, TooManyRequests):
@@ -125,6 +131,33 @@ class Subscription:
         if self.is_streaming and sent_at > self._confirmed_at:
             self._confirm(sent_at)
         return receipt
+
+    async def report_or_rejoin(self, transport: Transport, body: bytes) -> Receipt:
+        """Reports from the watchdog's thread, while the event loop cannot resubscribe."""
+        node = transport.nodes.current
+        try:
+            return await self._post_report(transport, node, body)
+        except (Unavailable, Refused) as error:
+            if isinstance(error, Refused) and error.code:
+                raise
+            transport.nodes.leave(node)
+        # A node reclaims a report's tokens once it has the plan. With `holding`, it would also
+        # release the unread pushes, which the event loop may start at any moment.
+        join = LeaseRequest(self._plan, self._identity, lease_ms=_LEASE_MS, max_events=0, wait_ms=0)
+        request = RawRequest("POST", f"{self._path}/lease", _encode(join), needs_http=True)
+        node = transport.nodes.current
+        with suppress(Refused):
+            await transport.request_once(node, request, Response, _transport.PATIENCE)
+        return await self._post_report(transport, node, body)
+
+    def _post_report(
+        self, transport: Transport, node: str, body: bytes, is_lazy: bool = False
+    ) -> Awaitable[Receipt]:
+        """A lazy report's response arrives with the socket's next frame, or after 100 ms."""
+        head = ClientHead("report", service=self.name, lazy=is_lazy)
+        request = RawRequest("POST", f"{self._path}/report", body, head)
+        limit = _transport.PATIENCE + len(body) / _BYTES_PER_SECOND_MIN
+        return transport.request_once(node, request, Receipt, limit)
 
     def _confirm(self, sent_at: float) -> None:
         if self.is_read_model and not self.is_catching_up:
@@ -150,8 +183,9 @@ class Subscription:
             lease_ms=_LEASE_MS,
             wait_ms=self._wait_ms(),
         )
-        path, head = f"/v1/services/{self.name}/lease", ClientHead("subscribe", service=self.name)
-        request = RawRequest("POST", path, msgspec.json.encode(body), head, on_push=self._on_push)
+        head = ClientHead("subscribe", service=self.name)
+        request = RawRequest("POST", f"{self._path}/lease", _encode(body), head)
+        request.on_push, request.on_cancel = self._on_push, self._subscriber.cancel
         self._node, self._confirmed_at = self._transport.nodes.current, monotonic()
         try:
             async with asyncio.timeout(None) as self._scope:
@@ -201,13 +235,3 @@ class Subscription:
             log.warning("%s gets no events, and keeps trying: %s", self.name, error)
         self.error, self.current_until = str(error), 0
         self.is_rejected = isinstance(error, Refused) and bool(error.code)
-
-
-async def post_report(
-    transport: Transport, node: str, service: str, body: bytes, is_lazy: bool = False
-) -> Receipt:
-    """A lazy report's response arrives with the socket's next frame, or after 100 ms."""
-    head = ClientHead("report", service=service, lazy=is_lazy)
-    request = RawRequest("POST", f"/v1/services/{service}/report", body, head)
-    limit = _transport.PATIENCE + len(body) / _BYTES_PER_SECOND_MIN
-    return await transport.request_once(node, request, Receipt, limit)

@@ -1,6 +1,5 @@
 """The threads of the library, which are daemons so that a hung handler cannot prevent an exit."""
 
-import asyncio
 import contextvars
 import os
 import sys
@@ -8,7 +7,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import partial
 from queue import SimpleQueue
 
 from ._isolation import aborted, end_if_forked
@@ -26,18 +25,6 @@ def require_real_threads() -> None:
             "gevent has replaced the threads of this process, so a service could not send its "
             "heartbeats; run services in a process of their own, and use tidings.Client here"
         )
-
-
-def background_loop() -> asyncio.AbstractEventLoop:
-    """The watchdog's event loop. A forked process gets its own."""
-    return _loop_of(os.getpid())
-
-
-@cache
-def _loop_of(_pid: int) -> asyncio.AbstractEventLoop:
-    loop = asyncio.new_event_loop()
-    threading.Thread(target=loop.run_forever, name="tidings", daemon=True).start()
-    return loop
 
 
 @dataclass(frozen=True, slots=True)

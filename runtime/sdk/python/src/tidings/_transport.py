@@ -150,7 +150,8 @@ class Transport(ABC):
         self, node: str, access: Access, request: RawRequest, expected: type[Body], limit: float
     ) -> tuple[int, Body | Problem]:
         began = monotonic()
-        send = self._over_http if began < self.nodes.http_until[node] else self._over_socket
+        is_plain = request.needs_http or began < self.nodes.http_until[node]
+        send = self._over_http if is_plain else self._over_socket
         try:
             try:
                 response = await send(node, access, request, limit)

@@ -1,21 +1,17 @@
 """Sends heartbeats from another thread while a handler blocks the event loop."""
 
-import asyncio
 import logging
 import os
 import sys
 import threading
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager
-from functools import partial
+from contextlib import contextmanager, suppress
 from time import monotonic
 
-from ._async_io import AsyncTransport
 from ._attempts import HEARTBEAT, Attempts
+from ._blocking_io import BlockingTransport, complete
 from ._run import Run
-from ._subscription import post_report
-from ._threads import background_loop
 from .errors import Unavailable
 from .settings import Nodes
 
@@ -30,45 +26,39 @@ _STUCK_BEATS_MAX = 75
 @contextmanager
 def watching(services: list[Attempts], nodes: Nodes, owns_process: bool) -> Iterator[None]:
     """Watches the calling thread's event loop. If that loop hangs, its events are blamed."""
-    watch = _watch(services, AsyncTransport(nodes), threading.get_ident(), owns_process)
-    task = asyncio.run_coroutine_threadsafe(watch, background_loop())
+    stopped = threading.Event()
+    arguments = services, BlockingTransport(nodes), stopped, threading.get_ident(), owns_process
+    threading.Thread(target=_watch, args=arguments, name="tidings-watchdog", daemon=True).start()
     try:
         yield
     finally:
-        task.cancel()
+        stopped.set()
 
 
-async def _watch(
-    services: list[Attempts], transport: AsyncTransport, loop_thread: int, owns_process: bool
+def _watch(
+    services: list[Attempts],
+    transport: BlockingTransport,
+    stopped: threading.Event,
+    loop_thread: int,
+    owns_process: bool,
 ) -> None:
-    n_stuck_beats = 0
-    try:
-        while True:
-            time_left = min(it.beat_due_at for it in services) + _GRACE - monotonic()
-            watched = services if time_left < 0 else []
-            runs = [run for it in watched for run in it.runs.copy() if not run.is_settled]
-            if not any(monotonic() > run.granted_at + HEARTBEAT for run in runs):
-                n_stuck_beats = 0
-                await transport.close()
-                await asyncio.sleep(max(time_left, _GRACE))
-                continue
-            # A call leaves `running` when it has exceeded its timeout.
-            n_stuck_beats = 0 if any(run.running for run in runs) else n_stuck_beats + 1
-            if n_stuck_beats == _STUCK_BEATS_MAX:
-                _end_hang(runs, loop_thread, owns_process)
-            await asyncio.gather(
-                asyncio.sleep(HEARTBEAT), *(_stand_in(it, transport) for it in services)
-            )
-    finally:
-        await transport.close()
-
-
-async def _stand_in(service: Attempts, transport: AsyncTransport) -> None:
-    node = transport.nodes.current
-    try:
-        await service.stand_in(partial(post_report, transport, node, service.caller.plan.name))
-    except Unavailable:
-        transport.nodes.leave(node)
+    n_stuck_beats, wake_at = 0, 0.0
+    while not stopped.wait(max(wake_at - monotonic(), _GRACE)):
+        now, wake_at = monotonic(), min(it.beat_due_at for it in services) + _GRACE
+        runs = [run for it in services for run in it.runs.copy() if not run.is_settled]
+        if now < wake_at or not any(now > run.granted_at + HEARTBEAT for run in runs):
+            n_stuck_beats = 0
+            complete(transport.close())
+            continue
+        # A call leaves `running` when it has exceeded its timeout.
+        n_stuck_beats = 0 if any(run.running for run in runs) else n_stuck_beats + 1
+        if n_stuck_beats == _STUCK_BEATS_MAX:
+            _end_hang(runs, loop_thread, owns_process)
+        for service in services:
+            with suppress(Unavailable):
+                complete(service.stand_in(transport))
+        wake_at = now + HEARTBEAT
+    complete(transport.close())
 
 
 def _end_hang(runs: list[Run], loop_thread: int, owns_process: bool) -> None:

@@ -85,7 +85,7 @@ _first_step_lock = threading.Lock()
 
 @dataclass(slots=True)
 class Scope:
-    """The part of the context that all events of a lease share."""
+    """The part of the context that all events of a push share."""
 
     service: str
     clients: tuple[AsyncClient, Client] | None

@@ -118,7 +118,7 @@ class NoCapacity(Unavailable):
 
 
 class Interrupted(CancelledError):
-    """The call is over: its event was cancelled, its time has run out, or its lease was lost.
+    """The call is over: its event was cancelled, its time has run out, or its token is stale.
 
     Nothing can interrupt the thread of a `def` handler, so `cx.step`, `cx.progress` and
     `cx.raise_if_cancelled` raise this. Like any `CancelledError`, it passes `except Exception`.

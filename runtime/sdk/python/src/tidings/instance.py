@@ -28,7 +28,7 @@ from ._step_testing import StepProbe
 from ._stop import on_stop, register_hooks
 from ._threads import require_real_threads
 from ._watchdog import watching
-from ._wire import CancelNotice, Identity, Response
+from ._wire import Identity, Response
 from .blocking import Client
 from .client import AsyncClient
 from .cx import add_event_fields
@@ -128,11 +128,9 @@ class Instance:
 
                 probes = Probes(process, self._consumers)
                 process.on_outcome = probes.count
-                await stack.enter_async_context(probes.serving(self._http_address, self._http_port))
+                stack.enter_context(probes.serving(self._http_address, self._http_port))
             attempts = [consumer.attempts for consumer in self._consumers]
             stack.enter_context(watching(attempts, process.transport.nodes, self._owns_process))
-            self._loop = asyncio.get_running_loop()
-            process.transport.nodes.on_notice = self._pass_notice
             for service, consumer in zip(self._services, self._consumers, strict=True):
                 service._consumer = consumer
                 stack.callback(setattr, service, "_consumer", None)
@@ -194,16 +192,6 @@ class Instance:
         process = Process(identity, client, blocking_client, journal, self._repeats_every_event)
         process.step_probe = self._step_probe
         return process
-
-    def _pass_notice(self, name: str, body: bytes) -> None:
-        """Runs in any thread."""
-        if name != "cancel":
-            return
-        notice = msgspec.json.decode(body, type=CancelNotice)
-        for consumer in self._consumers:
-            if consumer.plan.name == notice.service:
-                with suppress(RuntimeError):
-                    self._loop.call_soon_threadsafe(consumer.attempts.cancel, [notice.token])
 
     async def _drain(self) -> None:
         if await is_exiting_abruptly():

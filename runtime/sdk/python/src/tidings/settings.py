@@ -98,8 +98,6 @@ class Nodes:
             raise ValueError(f"the transport is {transport!r}, but it must be 'auto' or 'http'")
         # The time until which a URL gets plain HTTP instead of a socket.
         self.http_until = dict.fromkeys(self.urls, math.inf if transport == "http" else -math.inf)
-        # Gets the name and the body of each notice, in the thread of its socket.
-        self.on_notice: Callable[[str, bytes], None] = lambda _name, _body: None
 
     def access(self, max_age: float = _REREAD_AFTER) -> Access:
         """The same object until a file changes. The files were read at most `max_age` ago."""

@@ -7,7 +7,7 @@ import re
 import shutil
 import sysconfig
 from collections.abc import AsyncIterator, Iterable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from time import monotonic
@@ -23,7 +23,7 @@ from ._row import Row
 from ._step_testing import MemoryHost, StepProbe
 from ._step_values import decode_result
 from ._steps import failure_of
-from ._threads import background_loop
+from ._threads import HandlerThreads
 from ._transport import Body
 from ._values import dump_untyped
 from ._wire import (
@@ -199,8 +199,9 @@ class TestNode(AsyncClient):
         ms = millis(seconds) + millis(timedelta(minutes=minutes, hours=hours, days=days))
         await self._wait_until_asks_are_stored()
         # A handler may block the event loop of the test while the request is half sent.
-        advancing = _advance(self.url, ms, millis(timeout))
-        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(advancing, background_loop()))
+        with closing(HandlerThreads("clock", 1)) as thread:
+            advancing = _advance(self.url, ms, millis(timeout))
+            await asyncio.wrap_future(thread.call(asyncio.run, advancing))
 
     async def wait_until_settled(self) -> None:
         """Waits until each event is settled, or waits for a later time."""
