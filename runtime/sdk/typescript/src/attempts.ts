@@ -26,11 +26,6 @@ export class Attempts {
     return this.#runs.size === 0;
   }
 
-  /** The number of running handler calls. */
-  get nRunning(): number {
-    return this.#all.filter((run) => run.runningEvents.length > 0).length;
-  }
-
   get tokens(): string[] {
     return this.#all.flatMap((run) => run.heldEvents.map(({ token }) => token));
   }

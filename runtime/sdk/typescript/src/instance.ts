@@ -122,7 +122,10 @@ export class Instance implements AsyncDisposable {
       onReady: () => this.ready() && this.#firstReady.resolve(),
     };
     this.#members = services.map(({ plan }) => new Member(plan, shared));
-    this.#watchdog.start(ownsProcess);
+    this.#watchdog.start(
+      this.#members.map((member) => member.joinRequest),
+      ownsProcess,
+    );
     void this.#run();
   }
 

@@ -190,6 +190,12 @@ export class Member implements RunHost, Subscriber {
     this.attempts.interruptAll("the process stops, and its drain timeout has passed");
   }
 
+  /** Only gives a node the plan. Without a `sequence`, it cannot replace the subscription. */
+  get joinRequest(): LeaseRequest {
+    const client = this.shared.identity;
+    return { client, plan: this.#declared, max_events: 0, wait_ms: 0, lease_ms: LEASE_MS };
+  }
+
   leaseRequest(): LeaseRequest {
     const { crashReason } = this.supervisor;
     const isBehind = this.#link === "up" && this.shared.readModels.areBehind;
@@ -198,11 +204,9 @@ export class Member implements RunHost, Subscriber {
       ? WAIT_MS
       : WAIT_MS_OF_LINK[isBehind ? "catching up" : this.#link];
     return {
-      client: this.shared.identity,
-      plan: this.#declared,
+      ...this.joinRequest,
       max_events: this.#requested.takesEvents ? LEASE_EVENTS_MAX : 0,
       wait_ms: this.#onAnswer ? 0 : waitMs,
-      lease_ms: LEASE_MS,
       holding: this.attempts.tokens,
       crash: crashReason ? { reason: crashReason, is_down: this.#isOpening } : undefined,
     };

@@ -22,7 +22,6 @@ export type {
   Event as StoredEvent,
   LeasedState as StoredState,
   StepInput as NewStep,
-  DeadLetterInput as AckedDeadLetter,
   AnswerPage as AnswersPage,
   Answer as AnswerItem,
   HandlerRequest as HandlerRules,

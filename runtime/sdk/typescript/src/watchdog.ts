@@ -5,7 +5,7 @@
 
 import type { Worker } from "node:worker_threads";
 import { builtin } from "#platform";
-import { type RunningEvent, route } from "./protocol.js";
+import { type LeaseRequest, type RunningEvent, route } from "./protocol.js";
 import type { Access, Settings } from "./settings.js";
 import { monotonicMs } from "./time.js";
 
@@ -86,15 +86,19 @@ export class Watchdog {
     this.#board = newBoard(4 * nWorkers + 256);
   }
 
-  /** With `ownsProcess`, a handler that blocks for a minute beyond its timeout ends the process. */
-  start(ownsProcess: boolean): void {
+  /**
+   * `joinRequests` has one request per service. With `ownsProcess`, a handler that blocks for a minute beyond its
+   * timeout ends the process.
+   */
+  start(joinRequests: readonly LeaseRequest[], ownsProcess: boolean): void {
     const { urls, logger } = this.settings;
     const isDebugged = process.features.inspector && builtin("node:inspector").url();
     const mayKill = ownsProcess && !isDebugged;
     const workerData: ThreadData = {
       board: this.#board,
       urls,
-      paths: this.services.map((service) => route`/v1/services/${service}/report`),
+      paths: this.services.map((service) => route`/v1/services/${service}`),
+      joinRequests,
       mayKill,
       epoch: Date.now() - monotonicMs(),
     };
@@ -142,8 +146,9 @@ export class Watchdog {
 interface ThreadData {
   board: Board;
   urls: string[];
-  /** Each service's report route. */
+  /** Each service's base path. */
   paths: string[];
+  joinRequests: readonly LeaseRequest[];
   mayKill: boolean;
   /** The date at which the monotonic clock was 0. In Bun and Deno, each thread has a clock of its own. */
   epoch: number;
@@ -158,7 +163,7 @@ function threadMain(): void {
   const OVERDUE_TICKS_MAX = 60;
   const IDLE_MS = 3_000;
   const { workerData, parentPort } = process.getBuiltinModule("node:worker_threads");
-  const { board, urls, paths, mayKill, epoch } = workerData as ThreadData;
+  const { board, urls, paths, joinRequests, mayKill, epoch } = workerData as ThreadData;
   const clockOffsetMs = Date.now() - epoch - performance.now();
   const slotBytes = board.tokens.length / board.tokenLengths.length;
   let access = {};
@@ -203,10 +208,15 @@ function threadMain(): void {
         });
         if (running.length === 0) return;
         const options = { ...access, method: "POST", signal: AbortSignal.timeout(3 * INTERVAL_MS) };
-        request(url + path, options)
+        request(`${url}${path}/report`, options)
           .on("error", () => (current = Math.max(current, turn + 1)))
           .on("response", (response) => {
             if (response.resume().statusCode! >= 500) current = Math.max(current, turn + 1);
+            if (response.statusCode !== 503) return;
+            // After a node failure, the next heartbeat can reclaim its events only if some node has the plan.
+            request(`${url}${path}/lease`, options, (joined) => joined.resume())
+              .on("error", () => {})
+              .end(JSON.stringify(joinRequests[service]));
           })
           .end(JSON.stringify({ running }));
       });

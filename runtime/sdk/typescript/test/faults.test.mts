@@ -1,15 +1,14 @@
 // The library keeps its promises while nodes, proxies and handlers fail.
 
 import assert from "node:assert/strict";
-import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { writeFileSync } from "node:fs";
 import { createServer } from "node:net";
-import { type TestContext, suite, test } from "node:test";
+import { suite, test } from "node:test";
 import { Client, type Cx, Fatal, service } from "tidings";
 import manifest from "../package.json" with { type: "json" };
 import { ScriptedNode, add, problem } from "./scripted-node.mts";
-import { Add, Noted, folder, until } from "./support.mts";
+import { Add, Noted, folder, startBlocking, until } from "./support.mts";
 
 const idle = () => service("counter").on(Add.withoutReply(), () => {});
 
@@ -20,16 +19,6 @@ function waiting(reasons: string[], timeout = 60_000) {
     await once(signal, "abort");
     reasons.push(signal.reason.name);
   });
-}
-
-function startBlocking(t: TestContext, node: ScriptedNode, variables: object = {}) {
-  const env = { TIDINGS_CLIENT__SERVER: node.url, TIDINGS_LOG__LEVEL: "error", ...variables };
-  const child = spawn(process.execPath, [`${import.meta.dirname}/blocking.cjs`], {
-    env,
-    stdio: ["pipe", "ignore", "inherit"],
-  });
-  t.after(() => child.kill("SIGKILL"));
-  return child;
 }
 
 suite("faults", () => {
@@ -307,12 +296,21 @@ suite("faults", () => {
     const child = startBlocking(t, node, { TIDINGS_CREDENTIAL: "secret" });
     node.grant(add("a", 1));
     await until(() => node.heartbeats.length > 0);
-    node.intercept = ({ socket }) => !socket && [502, ""];
+    node.intercept = ({ socket }) => !socket && problem(503, "no node has this client's plan");
     node.leaseMs = 3_000;
     node.grant(add("b", 1));
     await until(() => node.heartbeats.length > 2);
     const [{ token, for_ms }] = node.heartbeats.at(-1)!.body.running;
     assert.ok(token === node.tokens[0] && for_ms > 0);
+    await until(() => node.subscriptions.some(({ socket }) => !socket));
+    const { client, plan, lease_ms } = node.subscriptions[0]!.body;
+    assert.deepEqual(node.subscriptions.at(-1)!.body, {
+      client,
+      plan,
+      lease_ms,
+      max_events: 0,
+      wait_ms: 0,
+    });
     child.stdin.end();
     assert.deepEqual(await node.settled(), ["ack", "release"]);
     assert.ok(node.requests.every(({ headers }) => headers.authorization === "Bearer secret"));

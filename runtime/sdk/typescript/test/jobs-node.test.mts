@@ -7,6 +7,7 @@ import { type AddressInfo, createServer } from "node:net";
 import { type TestContext, after, suite, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import {
+  Client,
   type Cx,
   Fatal,
   type Policy,
@@ -17,7 +18,7 @@ import {
   start,
 } from "tidings";
 import { type TestNode, testNode } from "tidings/testing";
-import { Add, COUNT, folder, recordingLogger, until } from "./support.mts";
+import { Add, COUNT, folder, recordingLogger, startBlocking, until } from "./support.mts";
 
 const logger = recordingLogger();
 const node = await testNode({ logger });
@@ -315,6 +316,37 @@ suite("long jobs", () => {
         await server.stop();
       }
     });
+
+  test(
+    "a blocked event loop reclaims its job after a node crash",
+    { skip: Boolean(process.env.QUICK_TESTS) },
+    async (t) => {
+      const server = await restartable(t);
+      const client = new Client({ server: server.url, token: "", logger, timeout: "1m" });
+      const child = startBlocking(t, server, { BLOCKING_TIMEOUT: "5m" });
+      let output = "";
+      child.stdout.on("data", (text) => (output += text));
+      const isRunning = () =>
+        fetch(`${server.url}/v1/services/counter/work?state=running`)
+          .then((response): any => response.json())
+          .then(
+            ({ items }) => items?.length === 1,
+            () => false,
+          );
+      try {
+        const job = await client.publish(Add, { key: "a", by: 1 });
+        await until(() => output);
+        await server.stop("SIGKILL");
+        server.start();
+        await until(isRunning, 200);
+        child.stdin.end();
+        await client.waitFor("counter", job);
+        assert.equal(output, "started\n");
+      } finally {
+        await server.stop();
+      }
+    },
+  );
 });
 
 /** A node that keeps its port and its data through restarts. */

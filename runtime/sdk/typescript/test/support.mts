@@ -1,7 +1,7 @@
 // The event types and helpers that the tests share.
 
 import assert from "node:assert/strict";
-import { execFile } from "node:child_process";
+import { execFile, spawn } from "node:child_process";
 import { mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { resolve } from "node:path";
@@ -40,6 +40,17 @@ export async function until(isDone: () => unknown, pauseMs = 5): Promise<void> {
     if (performance.now() > deadline) throw new Error(`still false after a minute: ${isDone}`);
     await sleep(pauseMs);
   }
+}
+
+/** Starts a program whose handler blocks its event loop until standard input ends. */
+export function startBlocking(t: TestContext, node: { url: string }, variables: object = {}) {
+  const env = { TIDINGS_CLIENT__SERVER: node.url, TIDINGS_LOG__LEVEL: "error", ...variables };
+  const child = spawn(process.execPath, [`${import.meta.dirname}/blocking.cjs`], {
+    env,
+    stdio: ["pipe", "pipe", "inherit"],
+  });
+  t.after(() => child.kill("SIGKILL"));
+  return child;
 }
 
 export function folder(t: TestContext): string {
