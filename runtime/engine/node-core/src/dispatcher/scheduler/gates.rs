@@ -6,8 +6,8 @@ use tidings_types::limits::{
 };
 use tidings_types::seam::millis;
 
-use super::Scheduler;
 use super::routes::ROUTE_CHECK_MS;
+use super::{PoisonEvents, Scheduler};
 use crate::dispatcher::events::key_table::{AttemptKind, Place, Queue};
 use crate::dispatcher::events::tracked_events::{KeyId, Stage, TrackedId};
 use crate::dispatcher::failures::breaker_names::BreakerId;
