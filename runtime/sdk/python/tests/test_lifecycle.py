@@ -98,6 +98,8 @@ async def test_native_code_may_hold_the_gil_for_its_max_silence(
     await until(lambda: "returned" in steps)
     await node.wait_until_settled()
     assert steps == ["other", "native", "returned"]
+    # A service's only instance would also reclaim the events after their leases had expired.
+    assert "has crashed" not in str(await operate(node, "GET", "/v1/incidents"))
 
 
 async def test_a_slow_event_holds_up_no_other_and_ends_with_its_lease(
