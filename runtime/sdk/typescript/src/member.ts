@@ -325,7 +325,8 @@ export class Member implements RunHost, Subscriber {
 
   #tick(now: number): void {
     if (this.#hasStopped) return;
-    this.watchdog.pulse(now);
+    // An idle service's ticks must not keep the thread awake.
+    if (this.hasAttempts) this.watchdog.pulse(now);
     this.attempts.tick(now);
     this.#renewIfOutdated();
     this.wakeBy(Math.max(now + PULSE_MS, this.hasAttempts ? now : this.subscription.reportBy));
