@@ -211,8 +211,6 @@ suite("faults", () => {
       )
       .task("poll", async ({ signal }) => {
         failOnce("task");
-        // An earlier push could be lost when the crash renews the subscription.
-        await until(() => node.subscriptions.at(-1)?.body.crash?.is_down === false);
         node.grant(add("a", 1));
         await once(signal, "abort");
         steps.push("task ends");

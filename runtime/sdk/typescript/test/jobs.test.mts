@@ -165,7 +165,8 @@ suite("long jobs", () => {
   });
 });
 
-suite("gaps and fencing", { concurrency: true }, () => {
+// Each instance starts a thread. Too many at once would delay the first subscriptions beyond their timeouts.
+suite("gaps and fencing", { concurrency: 3 }, () => {
   for (const [transport, status] of [
     ["auto", 502],
     ["http", 502],
@@ -226,7 +227,7 @@ suite("gaps and fencing", { concurrency: true }, () => {
       node.intercept = ({ body }) => way !== "heartbeat" && body.running && [200, {}];
       node.stale.add(token);
       if (way === "step") void cx.step("late", () => assert.fail());
-      if (way === "subscription") node.sockets[0]!.terminate();
+      if (way === "subscription") node.sockets.at(-1)!.terminate();
       await once(cx.signal, "abort");
       finish();
       await until(() => outcomesSent(node).includes("release"));
@@ -250,7 +251,7 @@ suite("gaps and fencing", { concurrency: true }, () => {
     const { node, token, finish } = await job(t);
     node.notify("cancel", { service: "counter", token });
     await until(() => node.overdue.length === 1);
-    node.sockets[0]!.terminate();
+    node.sockets.at(-1)!.terminate();
     await until(() => node.overdue.length >= 2);
     finish();
   });
@@ -290,12 +291,22 @@ suite("gaps and fencing", { concurrency: true }, () => {
     assert.deepEqual([node.subscriptions.at(-1)!.body.holding, calls.length], [[token], 1]);
   });
 
+  test("a push that is lost with its socket starts once after the reconnect", async (t) => {
+    const { node, calls } = await job(t);
+    node.sockets.at(-1)!.send = () => {};
+    node.grant(add("b", 1));
+    await until(() => calls[1]);
+    for (const { finish } of calls) finish();
+    assert.deepEqual([await node.settled(), calls.length], [["ack", "ack"], 2]);
+  });
+
   test("a stopping instance stays subscribed without events until its last handler ends", async (t) => {
     const { node, instance, token, finish } = await job(t, undefined, { drainTimeout: "1m" });
     const stopped = instance.stop();
     await until(() => node.subscriptions.at(-1)!.body.max_events === 0);
-    node.sockets[0]!.terminate();
-    await until(() => node.subscriptions.at(-1)!.socket !== node.sockets[0]);
+    const { socket } = node.subscriptions.at(-1)!;
+    socket!.terminate();
+    await until(() => node.subscriptions.at(-1)!.socket !== socket);
     const { max_events, holding } = node.subscriptions.at(-1)!.body;
     assert.deepEqual([max_events, holding], [0, [token]]);
     finish();

@@ -17,6 +17,7 @@ type Request = {
   socket?: WebSocket;
   head?: any;
 };
+type Leased = { token: string };
 type Response = [status: number, body: unknown];
 
 const ROUTES: Record<string, string> = {
@@ -32,6 +33,12 @@ function pathOf({ op, path, service, topic, reply_from, wait_ms }: any): string 
   if (!op) return path;
   if (op !== "publish") return `/v1/services/${service}/${ROUTES[op]}`;
   return `/v1/topics/${topic}/events${reply_from ? `?reply_from=${reply_from}&wait_ms=${wait_ms}` : ""}`;
+}
+
+/** Whether a lease request or subscription replaces an earlier one. */
+function replaces({ path, body }: Request, earlier: Request): boolean {
+  const isSameService = path === earlier.path && body.client.id === earlier.body.client.id;
+  return isSameService && body.sequence > earlier.body.sequence;
 }
 
 /** The offset of a token's event. */
@@ -74,7 +81,9 @@ export class ScriptedNode {
   /** The latest token of each event, by offset. */
   readonly tokens: string[] = [];
   readonly stale = new Set<string>();
-  readonly #grants: object[][] = [];
+  readonly #grants: Leased[][] = [];
+  /** The grants that may not have arrived, with their requests. */
+  readonly #sent = new Map<Leased[], Request>();
   /** The open subscription or lease request of each service, by path. */
   readonly #waiting = new Map<string, Request>();
   readonly #instances: { stop(): Promise<void> }[] = [];
@@ -225,12 +234,12 @@ export class ScriptedNode {
     return {};
   }
 
-  #leased(offset: number, event: object): object {
+  #leased(offset: number, event: object) {
     const token = (this.tokens[offset] = `${offset}-${this.#nTokens++}`);
     return { token, offset, id: `e${offset}`, attempt: 1, fence: 1, run: 0, ...event };
   }
 
-  #lease({ holding, plan }: Request["body"], events: object[]): object {
+  #lease({ holding = [], plan }: Request["body"], events: object[]): object {
     return {
       instance: this.instance,
       service: "counter",
@@ -247,10 +256,31 @@ export class ScriptedNode {
     return isOpen && request.body.max_events > 0 && this.#grants.length > 0;
   }
 
+  #takeGrant(request: Request): Leased[] {
+    const events = this.#grants.shift()!;
+    this.#sent.set(events, request);
+    return events;
+  }
+
+  /** On a busy machine, a client may give up a request whose grant is on its way. A real node redelivers that too. */
+  #requeueLostGrants(latest: Request): void {
+    const lost: Leased[][] = [];
+    for (const [events, request] of this.#sent) {
+      if (!replaces(latest, request)) continue;
+      this.#sent.delete(events);
+      const { token } = events[0]!;
+      const isReported = ({ body }: Request) =>
+        body.outcomes?.some((it: Leased) => it.token === token);
+      if (!latest.body.holding.includes(token) && !this.requests.some(isReported))
+        lost.push(events);
+    }
+    this.#grants.unshift(...lost);
+  }
+
   #pushGrants(): void {
     for (const request of this.#waiting.values()) {
       while (request.socket?.readyState === WebSocket.OPEN && this.#hasGrantFor(request))
-        this.push(request, this.#grants.shift());
+        this.push(request, this.#takeGrant(request));
     }
   }
 
@@ -259,6 +289,9 @@ export class ScriptedNode {
   }
 
   async #subscribe(request: Request): Promise<Response | "hang"> {
+    const isLate = this.subscriptions.some((other) => replaces(other, request));
+    if (isLate || !request.body.sequence) return [200, this.#lease(request.body, [])];
+    this.#requeueLostGrants(request);
     this.#waiting.set(request.path, request);
     if (request.socket) {
       if (request.head.op !== "subscribe") return problem(400, "use a subscribe frame");
@@ -270,7 +303,7 @@ export class ScriptedNode {
     await until(() => this.#hasGrantFor(request) || Date.now() >= end);
     return [
       200,
-      this.#lease(request.body, this.#hasGrantFor(request) ? this.#grants.shift()! : []),
+      this.#lease(request.body, this.#hasGrantFor(request) ? this.#takeGrant(request) : []),
     ];
   }
 
