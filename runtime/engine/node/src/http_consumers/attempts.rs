@@ -13,14 +13,15 @@ use tokio::time::{sleep, timeout};
 
 use crate::http_consumers::claims::Standing;
 use crate::http_consumers::error::LeaseError;
+use crate::http_consumers::joining;
 use crate::http_consumers::lease_table::LeaseTable;
+use crate::http_consumers::leases::{Leases, Task};
 use crate::http_consumers::request::{
     Consumer, EventOutcome, Hosting, LeasedEvent, Receipt, RunningHandler, StepPurpose,
 };
 use crate::http_consumers::service::{DECISION_INTERVAL, DECISION_TIMEOUT, SharedService};
 use crate::http_consumers::steps::{PATIENCE, StepRequests};
 use crate::http_consumers::token::Token;
-use crate::http_consumers::{Leases, Task, joining};
 
 /// A token in a request.
 #[derive(Clone, Copy, Debug)]

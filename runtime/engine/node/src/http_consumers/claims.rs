@@ -1,5 +1,4 @@
-//! The host's side of [claims](tidings_types::claim): decides about the tokens that a client has, but that are not
-//! open here.
+//! The host's side of [claims](tidings_types::claim): decides a client's tokens that are not open here.
 //!
 //! At most one event per key is reclaimed. Later events of its run depend on its outcome, so they are fenced.
 

@@ -1,5 +1,6 @@
-//! The task of a consumer, which takes the place of a supervisor: it joins the group, runs the timers, commits claims
-//! and crash reports, and leaves. Jobs do not pass through it.
+//! The task of a consumer, which takes the place of a supervisor.
+//!
+//! It joins the group, runs the timers, commits claims and crash reports, and leaves. Jobs do not pass through it.
 //!
 //! - Owns: the lifetime of its [`SharedService`], and a share of the client's instance.
 //! - Receives from: the requests that arrive before it has joined, and its doorbell.
