@@ -56,7 +56,7 @@ fn may_exceed_limits(json: &[u8]) -> bool {
 }
 
 fn count_opening_brackets(json: &[u8]) -> usize {
-    // Sums of single bytes fit the most lanes into a vector.
+    // Sums of single bytes vectorize best.
     let count =
         |chunk: &[u8]| chunk.iter().map(|it| u8::from(matches!(it, b'[' | b'{'))).sum::<u8>();
     json.chunks(128).map(|chunk| usize::from(count(chunk))).sum()
