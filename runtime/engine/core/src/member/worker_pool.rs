@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use tidings_types::id::WorkerId;
+use tidings_types::limits::GROUP_WORKERS_MAX;
 
 use crate::worker_batches::{BatchId, Delivery};
 
@@ -36,9 +37,11 @@ pub(super) struct Assignment {
 }
 
 impl WorkerPool {
-    /// The number of workers, without the spare ones.
+    /// The number of workers, without the one spare worker that a host keeps idle. The busy ones count, because the
+    /// leader also counts their batches.
     pub(super) fn n_workers(&self) -> usize {
-        self.workers.len() - self.workers.range(WorkerId::FIRST_SPARE..).count()
+        let has_spare = self.workers.range(WorkerId::FIRST_SPARE..).next().is_some();
+        (self.workers.len() - usize::from(has_spare)).min(GROUP_WORKERS_MAX)
     }
 
     /// Adds a worker that is not in the pool.

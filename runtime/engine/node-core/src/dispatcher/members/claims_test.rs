@@ -220,6 +220,22 @@ fn the_event_counts_as_running_and_says_why_it_waits() {
 }
 
 #[test]
+fn a_reclaimed_job_leaves_the_ordinary_workers_free() {
+    let mut case = Case::new(World::new(7, 1), &["ann"]);
+    case.claim(0, NODE, ClaimKind::Keep);
+    case.lead();
+    case.host(NODE, 7);
+    assert!(case.claim(0, NODE, ClaimKind::Take));
+    let next_spare = WorkerId::new(WorkerId::FIRST_SPARE.get() + 1);
+    case.world.workers.entry((NODE, case.group, next_spare)).or_default();
+    case.world.worker_up_at(NODE, case.group, next_spare);
+    case.world.publish_keyed(case.topic, &["bob"]);
+    case.world.reply_to_read(false);
+    case.world.transfer_all();
+    assert_eq!(case.is_delivered(), [true, true, false]);
+}
+
+#[test]
 fn the_event_counts_against_the_limits() {
     let limit = Limit { concurrency: NonZeroU32::new(1), ..Limit::default() };
     let keys = ["acme:1", "acme:2", "initech:1"];
