@@ -112,6 +112,8 @@ struct PoisonEvents {
     turns: BTreeMap<TrackedId, u64>,
     /// Whether the events wait for a node to restart.
     are_held: bool,
+    /// Whether the latest turn ended before its event could start, for example because all workers were busy.
+    was_turn_unused: bool,
     /// How long the turn of an event with one crash lasts; `None` until the workers are known.
     first_turn_ms: Option<u64>,
     /// How many events were waiting when they were last released without an isolation.

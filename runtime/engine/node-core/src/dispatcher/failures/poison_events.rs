@@ -33,7 +33,7 @@ impl GroupDispatcher {
         let may_start = may_deliver && is_its_turn && n_workers > 0;
         let n_at_once = n_workers / WORKERS_PER_POISON_EVENT;
         self.scheduler.open_poison_event_gate(may_start, n_at_once, self.members.workers().sum());
-        if self.scheduler.runs_poison_events() {
+        if self.scheduler.runs_poison_events() && !self.scheduler.are_poison_events_stalled() {
             turn.poison_turns.hold(turn.group, &self.members.crash_domains().collect::<Vec<_>>());
         } else {
             turn.poison_turns.release(turn.group);

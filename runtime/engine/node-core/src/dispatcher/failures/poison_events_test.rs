@@ -97,6 +97,43 @@ fn a_new_process_takes_a_job_while_the_old_one_is_busy() {
 }
 
 #[test]
+fn workers_that_start_one_by_one_do_not_delay_the_ramp_up() {
+    let mut jobs = Jobs::new(World::new(7, 8), 8);
+    let group = jobs.group;
+    let events = jobs.running();
+    jobs.world.command(Command::SetPaused { group, is_paused: true });
+    jobs.world.command(Command::ReportCrash { events, may_be_late: false, client: None });
+    for worker in (0..8).map(WorkerId::new) {
+        jobs.world.lose_worker(NODE, group, worker);
+    }
+    jobs.world.command(Command::SetPaused { group, is_paused: false });
+    for worker in (0..8).map(WorkerId::new) {
+        jobs.world.worker_up_at(NODE, group, worker);
+        jobs.pass(TICK_MS);
+    }
+    jobs.pass(millis(CRASH_RAMP_UP));
+    assert_eq!(jobs.running().len(), 8);
+}
+
+#[test]
+fn a_service_without_a_free_worker_lets_other_services_ramp_up() {
+    let mut jobs = Jobs::new(World::with_nodes(7, 1, 1), 2);
+    jobs.pass(1_000);
+    let Jobs { group: busy, topic, .. } = jobs;
+    let idle = jobs.world.groups[1];
+    for (group, offset) in [(busy, 1), (idle, 0), (idle, 1)] {
+        let events = vec![PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes: 0 }];
+        jobs.world.command(Command::ReportCrash { events, may_be_late: false, client: None });
+    }
+    jobs.pass(1_000);
+    jobs.world.command(Command::SetPaused { group: idle, is_paused: false });
+    jobs.pass(1_000);
+    assert_eq!(jobs.world.holder(idle, topic, Offset::new(0)), None);
+    jobs.pass(millis(CRASH_RAMP_UP));
+    assert_eq!(jobs.world.holder(idle, topic, Offset::new(0)), Some(NODE));
+}
+
+#[test]
 fn healthy_jobs_resume_together_after_a_second_crash() {
     let mut jobs = Jobs::new(World::new(7, 8), 8);
     jobs.crash(8);

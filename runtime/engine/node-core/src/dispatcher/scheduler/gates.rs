@@ -478,11 +478,15 @@ impl Scheduler {
         n_workers: usize,
     ) {
         let n_turns = n_workers.div_ceil(n_at_once.max(1)) as u64;
-        self.poison_events.first_turn_ms = millis(CRASH_RAMP_UP).checked_div(n_turns);
+        self.set_first_turn(millis(CRASH_RAMP_UP).checked_div(n_turns));
+        if !self.runs_poison_events() && !self.has_waiting_poison_events() {
+            self.poison_events.was_turn_unused = false;
+        }
         let is_overdue = |(_, until_ms): &(&TrackedId, &u64)| **until_ms <= self.turn.now_ms;
         let overdue: Vec<_> =
             self.poison_events.turns.iter().filter(is_overdue).map(|(&id, _)| id).collect();
         for id in overdue {
+            self.poison_events.was_turn_unused = self.get(id).stage() == Stage::Waiting;
             self.poison_events.turns.remove(&id);
             self.place(self.get(id).key);
         }
@@ -503,6 +507,18 @@ impl Scheduler {
             }
             self.start_poison_event(id);
             self.place(key);
+        }
+    }
+
+    /// Also shortens the current turns, because a new process announces its workers one by one.
+    fn set_first_turn(&mut self, turn_ms: Option<u64>) {
+        let before = std::mem::replace(&mut self.poison_events.first_turn_ms, turn_ms);
+        let Some(turn_ms) = turn_ms.filter(|_| turn_ms != before) else { return };
+        let end_ms = self.turn.now_ms + turn_ms.max(POISON_TURN_MIN_MS);
+        for (id, until_ms) in self.poison_events.turns.clone() {
+            if self.get(id).n_crashes() == 1 && self.run_times(id).is_none() {
+                self.poison_events.turns.insert(id, until_ms.min(end_ms));
+            }
         }
     }
 
@@ -578,6 +594,17 @@ impl Scheduler {
     /// Whether a possible poison event of this group has its turn.
     pub(crate) fn runs_poison_events(&self) -> bool {
         !self.poison_events.turns.is_empty()
+    }
+
+    /// Whether the events that have their turn probably cannot start. That can last as long as the group's longest job,
+    /// so other groups must not wait for them.
+    pub(crate) fn are_poison_events_stalled(&self) -> bool {
+        self.poison_events.was_turn_unused
+            && self
+                .poison_events
+                .turns
+                .keys()
+                .all(|&id| self.get(id).stage() == Stage::Waiting && self.get(id).n_crashes() == 1)
     }
 
     pub(crate) fn has_waiting_poison_events(&self) -> bool {
