@@ -417,6 +417,23 @@ async def test_a_stale_token_interrupts_its_handler(sign: str) -> None:
             await until(lambda: job.trail == ["waits", "cancelled", "waits"])
 
 
+@pytest.mark.parametrize(("token", "outcome"), [("L1.0", "release"), ("L1.1", "ack")])
+async def test_a_batch_needs_only_the_first_token_of_each_key(token: str, outcome: str) -> None:
+    """After a gap, a node fences a key's later events, although nobody else can take them."""
+    service = Service("worker")
+
+    @service.on
+    async def store(batch: Batch[Job]) -> None:
+        assert service._consumer
+        [run] = service._consumer.attempts.runs
+        leases.receipt["fenced"] = [token]
+        await until(lambda: run._fenced)
+
+    async with leasing_to(service) as leases:
+        leases.grant(Job(), Job())
+        assert await leases.kinds(2) == [("L1", 0, outcome), ("L1", 1, outcome)]
+
+
 @pytest.mark.usefixtures("patient_runs")
 async def test_a_stale_token_with_an_outcome_interrupts_nothing() -> None:
     """A repeated report gets this response."""

@@ -169,7 +169,11 @@ class Run:
 
     def fence(self, tokens: frozenset[str]) -> None:
         self._fenced |= tokens.intersection(self.tokens())
-        if self.interrupt(tokens):
+        # A node reclaims only each key's first event, which keeps the others from moving.
+        # So a batch can continue.
+        pairs = itertools.pairwise(self.running)
+        followers = {it.token for before, it in pairs if slot_of(it) == slot_of(before)}
+        if self.interrupt(tokens - followers):
             log.warning("%s interrupts a handler whose token is stale", self._scope.service)
 
     def watch(self) -> None:
