@@ -36,6 +36,8 @@ class Proxy:
         self.node = node
         self.url = ""
         self.is_down = False
+        # A silent proxy accepts connections, and drops all data.
+        self.is_silent = False
         # This many deliveries are dropped together with their connections.
         self.n_deliveries_to_lose = 0
         self._writers: list[asyncio.StreamWriter] = []
@@ -59,7 +61,8 @@ class Proxy:
                 if self.n_deliveries_to_lose and b'"fence":' in data:
                     self.n_deliveries_to_lose -= 1
                     break
-                writer.write(data)
+                if not self.is_silent:
+                    writer.write(data)
         writer.close()
 
 
@@ -125,6 +128,22 @@ async def test_a_gap_loses_only_the_job_that_another_instance_takes(proxy: Proxy
         await node.wait_until_settled()
     assert first.trail == ["attempt 1", "attempt 1", "interrupted"]
     assert sorted(it.text for it in await node.published(Done)) == ["first", "second"]
+
+
+@pytest.mark.slow
+async def test_a_busy_service_notices_a_silent_network(proxy: Proxy) -> None:
+    """Its heartbeats time out, and retire the socket, before its subscription does."""
+    worker = Worker("only")
+    async with Instance(worker.service, server=proxy.url):
+        await proxy.node.publish(Job())
+        await until(lambda: worker.trail and worker.service.ready())
+        proxy.is_silent = True
+        await until(lambda: not worker.service.ready())
+        proxy.is_silent = False
+        await until(worker.service.ready)
+        worker.may_end.set()
+        await proxy.node.wait_until_settled()
+    assert worker.trail == ["attempt 1"]
 
 
 @pytest.mark.slow

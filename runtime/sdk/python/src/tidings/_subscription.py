@@ -191,7 +191,10 @@ class Subscription:
             async with asyncio.timeout(None) as self._scope:
                 limit = _WAIT_MS / 1000 + _transport.PATIENCE
                 await self._transport.request_once(self._node, request, Response, limit)
-            return self.is_streaming and demand.max_events > 0
+            if not self.is_streaming:
+                # For example, another request has timed out and retired the socket.
+                raise Unavailable(f"{self._node}: the subscription ended without an answer")
+            return demand.max_events > 0
         except TimeoutError:
             return True
         finally:
