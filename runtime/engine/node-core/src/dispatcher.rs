@@ -505,6 +505,7 @@ impl Dispatcher {
             self.outbox.replies.extend(callers.map(|token| (token, Err(CommandFailure::Unknown))));
         }
         self.poison_turns.release(group);
+        self.poison_turns.set_waiting(group, false);
         self.reserved.release(group);
         debug_assert_eq!(
             self.used,

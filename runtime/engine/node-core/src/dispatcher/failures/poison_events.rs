@@ -30,13 +30,18 @@ impl GroupDispatcher {
     ) {
         let is_its_turn = turn.poison_turns.is_free(turn.group, self.members.crash_domains());
         let n_workers = self.members.workers().max().unwrap_or_default();
-        let may_start = may_deliver && is_its_turn && n_workers > 0;
+        let is_ready = may_deliver && n_workers > 0;
         let n_at_once = n_workers / WORKERS_PER_POISON_EVENT;
-        self.scheduler.open_poison_event_gate(may_start, n_at_once, self.members.workers().sum());
+        let n_own_turns = self.members.workers().sum::<usize>().div_ceil(n_at_once.max(1));
+        // The groups share one ramp-up, so an instance with many services recovers as fast as one with a single service.
+        let n_turns = n_own_turns * turn.poison_turns.n_groups();
+        self.scheduler.open_poison_event_gate(is_ready && is_its_turn, n_at_once, n_turns);
         if self.scheduler.runs_poison_events() && !self.scheduler.are_poison_events_stalled() {
             turn.poison_turns.hold(turn.group, &self.members.crash_domains().collect::<Vec<_>>());
         } else {
             turn.poison_turns.release(turn.group);
         }
+        let is_waiting = is_ready && !is_its_turn && self.scheduler.has_waiting_poison_events();
+        turn.poison_turns.set_waiting(turn.group, is_waiting);
     }
 }

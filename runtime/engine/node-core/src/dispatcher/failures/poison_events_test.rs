@@ -116,6 +116,25 @@ fn workers_that_start_one_by_one_do_not_delay_the_ramp_up() {
 }
 
 #[test]
+fn services_of_one_process_share_the_ramp_up() {
+    let mut jobs = Jobs::new(World::new(7, 8), 8);
+    let Jobs { group: first, topic, .. } = jobs;
+    let second = jobs.world.groups[1];
+    let suspect =
+        |offset| PoisonEvent { group: second, topic, offset: Offset::new(offset), n_crashes: 0 };
+    let events = (0..8).map(suspect).collect();
+    jobs.world.command(Command::ReportCrash { events, may_be_late: false, client: None });
+    jobs.crash(8);
+    jobs.world.command(Command::SetPaused { group: second, is_paused: false });
+    jobs.pass(1_000);
+    assert_eq!(jobs.world.dispatcher.crash_suspects(second, NODE).len(), 0);
+    jobs.pass(millis(CRASH_RAMP_UP));
+    for group in [first, second] {
+        assert_eq!(jobs.world.dispatcher.crash_suspects(group, NODE).len(), 8);
+    }
+}
+
+#[test]
 fn a_service_without_a_free_worker_lets_other_services_ramp_up() {
     let mut jobs = Jobs::new(World::with_nodes(7, 1, 1), 2);
     jobs.pass(1_000);

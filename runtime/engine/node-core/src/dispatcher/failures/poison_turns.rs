@@ -4,7 +4,7 @@
 //! one process, because crashes of two nodes could cost the cluster its majority. Groups on separate
 //! instances do not wait for each other, so no service can keep the turn from another service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use tidings_types::id::{GroupId, ProcessId};
@@ -27,6 +27,10 @@ impl CrashDomain {
 pub(crate) struct PoisonTurns {
     holders: BTreeMap<CrashDomain, GroupId>,
     has_freed: bool,
+    /// The groups that wait for a turn.
+    waiting: BTreeSet<GroupId>,
+    /// The most groups that have waited at once since no group needed a turn.
+    n_waiting_peak: usize,
 }
 
 impl PoisonTurns {
@@ -52,6 +56,24 @@ impl PoisonTurns {
     /// Frees the turns of a group that runs no possible poison events.
     pub(crate) fn release(&mut self, group: GroupId) {
         self.free(group, |_| true);
+    }
+
+    /// Records whether a group waits for a turn that another group holds.
+    pub(crate) fn set_waiting(&mut self, group: GroupId, is_waiting: bool) {
+        if is_waiting {
+            self.waiting.insert(group);
+            self.n_waiting_peak = self.n_waiting_peak.max(self.waiting.len());
+        } else {
+            self.waiting.remove(&group);
+            if self.waiting.is_empty() && self.holders.is_empty() {
+                self.n_waiting_peak = 0;
+            }
+        }
+    }
+
+    /// How many groups ramp up one after the other, including those that have finished.
+    pub(crate) const fn n_groups(&self) -> usize {
+        self.n_waiting_peak + 1
     }
 
     /// Whether a turn has become free since the last call.

@@ -469,16 +469,15 @@ impl Scheduler {
     /// loses its turn.
     ///
     /// When a process is killed, all events that it runs become possible poison events. So up to
-    /// `n_at_once` events with one crash have their turn together, and long jobs pass it on in time to occupy all
-    /// `n_workers` within [`CRASH_RAMP_UP`]. From its second crash on, an event has the turn alone.
+    /// `n_at_once` events with one crash have their turn together, and long jobs pass it on so that
+    /// `n_turns` fit into [`CRASH_RAMP_UP`]. From its second crash on, an event has the turn alone.
     pub(crate) fn open_poison_event_gate(
         &mut self,
         may_start: bool,
         n_at_once: usize,
-        n_workers: usize,
+        n_turns: usize,
     ) {
-        let n_turns = n_workers.div_ceil(n_at_once.max(1)) as u64;
-        self.set_first_turn(millis(CRASH_RAMP_UP).checked_div(n_turns));
+        self.set_first_turn(millis(CRASH_RAMP_UP).checked_div(n_turns as u64));
         if !self.runs_poison_events() && !self.has_waiting_poison_events() {
             self.poison_events.was_turn_unused = false;
         }
