@@ -16,16 +16,18 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::handle::NodeHandle;
 use crate::http_consumers::error::LeaseError;
 use crate::http_consumers::hosted_instance::HostedInstance;
+use crate::http_consumers::joining;
 use crate::http_consumers::lease_table::Requester;
 use crate::http_consumers::notice::Notifier;
 use crate::http_consumers::request::{Consumer, Grant, Hosting, LeaseCall, LeaseTerms, Request};
 use crate::http_consumers::service::{
     DECISION_INTERVAL, DECISION_TIMEOUT, Generation, SharedService,
 };
+use crate::http_consumers::service_task;
+use crate::http_consumers::steps;
 use crate::http_consumers::subscriber::Subscriber;
 use crate::http_consumers::subscription::Subscription;
 use crate::http_consumers::token::Token;
-use crate::http_consumers::{joining, service_task, steps};
 
 /// The requests that may be queued for one task: at least one for each connection.
 const QUEUED_REQUESTS_MAX: usize = 4_096;

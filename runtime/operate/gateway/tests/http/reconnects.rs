@@ -90,7 +90,7 @@ impl Client {
         self.body["lease_ms"] = 1_000.into();
         let event = self.lease(node);
         self.body["lease_ms"] = 600_000.into();
-        wait_for_group(node, "workers", &json!(0));
+        assert!((0..6_000).any(|_| n_crash_suspects(node) == 1 || pause()));
         event
     }
 }

@@ -273,14 +273,20 @@ fn with_unwritten_push() -> Option<(Served, Socket)> {
         assert_eq!(node.post("/v1/topics/large/events", &event_of(900_000)).status, 201);
     }
     let mut socket = Worker::subscribe(&node, "").socket;
-    let pages = (2..8).map(|id| get(id, "/v1/topics/large/events"));
-    socket.send(&pages.collect::<Vec<_>>().concat());
-    wait_for_line(&node, "/metrics", r#"{route="/v1/topics/{topic}/events",code="200"} 6"#);
+    // Two pages exceed the connection's buffers. Until then, the node reads the heartbeats.
+    socket.send(&[2, 3].map(|id| get(id, "/v1/topics/large/events")).concat());
+    let sent = r#"{route="/v1/topics/{topic}/events",code="200"} 2"#;
+    assert!((4..3_000).any(|id| {
+        socket.send(&native(id, "report", "mail", "{}"));
+        node.get("/metrics").text().contains(sent) || pause()
+    }));
     publish(&node, &["ann"]);
     // Only a leased event keeps a worker running.
     let is_leased =
         || node.get("/v1/supervisors/mail").json()[0]["children"][0]["running"]["offset"] == 0;
-    wait_for(&node, "/v1/services/mail", |service| service["workers"] == 0 || is_leased());
+    wait_for(&node, "/v1/services/mail", |service| {
+        service["backlog"]["workers"] == 0 || is_leased()
+    });
     is_leased().then_some((node, socket))
 }
 
