@@ -265,21 +265,21 @@ fn a_lease_that_cannot_be_written_is_given_back_without_costing_an_attempt() {
     assert_eq!(n_crash_suspects(&node), 0, "the lease has expired instead");
 }
 
-/// Returns `None` if the machine was so slow that the node paused the silent subscriber first.
+/// Returns `None` if the node paused the silent subscriber first, or had only been slow to read.
 fn with_unwritten_push() -> Option<(Served, Socket)> {
     let node = served();
     assert_eq!(node.post("/v1/topics", r#"{"name":"large"}"#).status, 201);
-    for _ in 0..4 {
-        assert_eq!(node.post("/v1/topics/large/events", &event_of(900_000)).status, 201);
-    }
+    assert_eq!(node.post("/v1/topics/large/events", &event_of(900_000)).status, 201);
     let mut socket = Worker::subscribe(&node, "").socket;
-    // Two pages exceed the connection's buffers. Until then, the node reads the heartbeats.
-    socket.send(&[2, 3].map(|id| get(id, "/v1/topics/large/events")).concat());
-    let sent = r#"{route="/v1/topics/{topic}/events",code="200"} 2"#;
-    assert!((4..3_000).any(|id| {
-        socket.send(&native(id, "report", "mail", "{}"));
-        node.get("/metrics").text().contains(sent) || pause()
-    }));
+    let counted = |route: &str, n: usize| format!(r#"{route}",code="200"}} {n}"#);
+    let has_read = |n: usize| node.get("/metrics").text().contains(&counted("/report", n));
+    // Once the connection is full, the node stops reading heartbeats.
+    let unread = (1..100).find(|&n: &usize| {
+        socket.send(&get(2 * n, "/v1/topics/large/events"));
+        wait_for_line(&node, "/metrics", &counted("/events", n));
+        socket.send(&native(2 * n + 1, "report", "mail", "{}"));
+        !(0..3).any(|_| has_read(n) || pause())
+    })?;
     publish(&node, &["ann"]);
     // Only a leased event keeps a worker running.
     let is_leased =
@@ -287,7 +287,8 @@ fn with_unwritten_push() -> Option<(Served, Socket)> {
     wait_for(&node, "/v1/services/mail", |service| {
         service["backlog"]["workers"] == 0 || is_leased()
     });
-    is_leased().then_some((node, socket))
+    let is_unwritten = is_leased() && !has_read(unread);
+    is_unwritten.then_some((node, socket))
 }
 
 #[test]
