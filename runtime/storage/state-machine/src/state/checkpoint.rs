@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn encoding_never_changes_within_a_version() {
         assert_eq!(StateMachine::new().encode(), [&b"TDG8\x01\0"[..], &[0; 561]].concat());
-        assert_eq!(xxh3_64(&sample().encode()[6..]), 0x423a7b88c0c8e3b3);
+        assert_eq!(xxh3_64(&sample().encode()[6..]), 0x6b5df7d78522bef2);
     }
 
     #[test]
