@@ -81,7 +81,7 @@ impl WorkerId {
     pub const FIRST_SPARE: Self = Self::new(1 << 16);
 
     /// Whether the worker takes only claimed events. Their handlers are already running, so they must not wait for an
-    /// ordinary worker. The leader does not know about spare workers.
+    /// ordinary worker.
     pub const fn is_spare(self) -> bool {
         self.get() >= Self::FIRST_SPARE.get()
     }
