@@ -214,6 +214,42 @@ async def test_heartbeats_have_the_progress_and_the_step() -> None:
     assert running["step"] == "copy" and running["for_ms"] > 0
 
 
+@pytest.mark.parametrize("is_blocked", [False, True])
+async def test_a_large_heartbeat_lists_one_token_per_run(is_blocked: bool) -> None:
+    service, started = Service("worker"), list[int]()
+
+    @service.on
+    async def store(batch: Batch[Job]) -> None:
+        started.append(len(batch))
+        await asyncio.sleep(60)
+
+    async with leasing_to(service) as leases:
+        for key in "abcde":
+            leases.grant(*[Job(key=key)] * 256)
+        await until(lambda: sum(started) == 5 * 256)
+        assert service._consumer
+        if is_blocked:
+            service._consumer.attempts._beating.cancel()
+            leases.reports.clear()
+            await service._consumer.attempts.stand_in(service._consumer.process.transport)
+        await until(lambda: any("L5.0" in str(it) for it in leases.reports))
+        tokens = sorted(it["token"] for it in leases.reports[-1]["running"])
+        assert tokens == ["L1.0", "L2.0", "L3.0", "L4.0", "L5.0"]
+
+
+@pytest.mark.parametrize("status", [400, 413, 422])
+async def test_an_invalid_heartbeat_interrupts_nothing(status: int) -> None:
+    job = LongJob()
+    async with leasing_to(job.service) as leases:
+        await job.start(leases)
+        leases.faults["report"], calls = problem(status), leases.node.calls
+        calls.clear()
+        await until(lambda: len(calls) > 2 or "cancelled" in job.trail)
+        leases.faults.clear()
+        job.may_go_on.set()
+        assert await leases.kinds(1) == [("L1", 0, "ack")]
+
+
 async def test_a_step_that_outlasts_a_parallel_step_reports_its_own_start() -> None:
     service = Service("worker")
 

@@ -86,8 +86,8 @@ export class Reporter {
     try {
       this.onResponse(await this.host.subscription.report(body, false));
     } catch (error) {
-      // Only a node can end an attempt, and a proxy's errors have no code.
-      if (error instanceof RequestError && error.code && !error.isTransient)
+      // An invalid heartbeat says nothing about its tokens.
+      if (isRejectedByNode(error) && !isBadReport(error))
         this.onResponse({ fenced: running.map(({ token }) => token) });
     }
     this.#isBeating = false;
@@ -192,6 +192,16 @@ export class Reporter {
   #logRefusal(event: LeasedEvent, error: string): void {
     logOf(this.host, event).warn("the node has refused the result of the handler", { error });
   }
+}
+
+/** Only a node can end an attempt, and a proxy's errors have no code. */
+function isRejectedByNode(error: unknown): error is RequestError {
+  return error instanceof RequestError && Boolean(error.code) && !error.isTransient;
+}
+
+/** Whether the report's content is at fault. */
+function isBadReport(error: unknown): error is RequestError {
+  return error instanceof RequestError && [400, 413, 422].includes(error.status ?? 0);
 }
 
 /** Appends as many of a queue's outcomes as fit into the report, and counts them in `nSent`. */

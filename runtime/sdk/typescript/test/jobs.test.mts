@@ -247,6 +247,17 @@ suite("gaps and fencing", { concurrency: 3 }, () => {
     assert.equal(node.outcomes[0].outcome, "ack");
   });
 
+  test("an invalid heartbeat interrupts nothing", async (t) => {
+    const { node, cx, finish } = await job(t);
+    const statuses = [400, 413, 422];
+    const nHeartbeats = node.heartbeats.length + statuses.length;
+    node.intercept = ({ body }) =>
+      body.running && statuses.length > 0 && problem(statuses.pop()!, "invalid");
+    await until(() => node.heartbeats.length > nHeartbeats || cx.signal.aborted);
+    finish();
+    assert.deepEqual(await node.settled(), ["ack"]);
+  });
+
   test("an overdue handler frees its worker again after a reconnect", async (t) => {
     const { node, token, finish } = await job(t);
     node.notify("cancel", { service: "counter", token });

@@ -3,7 +3,7 @@
 import asyncio
 import contextvars
 import logging
-from collections.abc import Awaitable, Callable, Collection, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
@@ -21,7 +21,7 @@ from ._protocol import STALE_TOKEN, check_size
 from ._run import Run, Slot, slot_of
 from ._subscription import Subscription
 from ._transport import PATIENCE, Transport
-from ._wire import Grant, Outcome, OutcomeKind, Receipt, Report
+from ._wire import Grant, Outcome, OutcomeKind, Receipt, Report, Running
 from .cx import Scope
 from .errors import Refused, Unavailable
 from .event import Event
@@ -36,6 +36,8 @@ _RETRY_PAUSE = 0.2
 # The most unanswered reports. Further outcomes wait, and share the next report.
 _REPORTS_MAX = 8
 _REPORT_BYTES_MAX = 1024 * 1024
+# Larger heartbeats name one token per run, which extends the others too.
+_HEARTBEAT_TOKENS_MAX = 1024
 # With these statuses, the report's content is at fault.
 _BAD_REPORT = (400, 413, 422)
 
@@ -132,7 +134,7 @@ class Attempts:
             run.release_unstarted()
             run.time_out_if_stuck()
         await self._send_outcomes(runs, post)
-        if running := [it for run in runs for it in run.heartbeat()]:
+        if running := _heartbeat_of(runs):
             await self._send(Report(running=running), post)
 
     async def _beat(self) -> None:
@@ -157,7 +159,7 @@ class Attempts:
             self._progress.set()
 
     async def _send_heartbeat(self) -> None:
-        running = [it for run in self.runs for it in run.heartbeat()]
+        running = _heartbeat_of(self.runs)
         with suppress(Unavailable):
             await self._send(Report(running=running), self._subscription.report)
 
@@ -256,7 +258,10 @@ class Attempts:
             raise Unavailable(str(refused))
         if refused.code != STALE_TOKEN:
             log.warning("a report of %s was rejected: %s", self._name, refused)
-        tokens = [it.token for it in report.outcomes] + [it.token for it in report.running]
+        tokens = [it.token for it in report.outcomes]
+        # An invalid heartbeat says nothing about its tokens.
+        if refused.status not in _BAD_REPORT:
+            tokens += [it.token for it in report.running]
         self._follow(Receipt(fenced=tuple(tokens)))
 
     def _follow(self, receipt: Receipt) -> None:
@@ -272,3 +277,10 @@ class Attempts:
         events = (it for run in self.runs.copy() for it in run.deliveries if it.token == token)
         place = next((f"{it.topic}@{it.offset}" for it in events), token)
         log.warning("the ack of %s for %s was refused: %s", self._name, place, reason)
+
+
+def _heartbeat_of(runs: Iterable[Run]) -> list[Running]:
+    by_run = [running for run in runs if (running := run.heartbeat())]
+    if sum(map(len, by_run)) > _HEARTBEAT_TOKENS_MAX:
+        return [running[0] for running in by_run]
+    return [it for running in by_run for it in running]
