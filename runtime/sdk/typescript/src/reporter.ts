@@ -3,7 +3,7 @@
 import { setImmediate, setTimeout } from "#platform";
 import { RELEASE } from "./call.js";
 import { type Host, logOf } from "./delivery.js";
-import { RequestError, describe, isOutage } from "./errors.js";
+import { RequestError, describe } from "./errors.js";
 import {
   type LeasedEvent,
   type Outcome,
@@ -159,7 +159,7 @@ export class Reporter {
 
   /** Repeats a report, and narrows a rejection down to one outcome, which becomes a failed attempt. */
   #fail(queues: OutcomeQueue[], error: unknown): void {
-    if (!(error instanceof RequestError) || isOutage(error))
+    if (!isRejectedByNode(error) && !isBadReport(error))
       return this.#endReport(queues, this.host.subscription.pauseMs(error, ++this.#nFailures));
     const sent = queues.flatMap(({ items, nSent }) => items.slice(0, nSent));
     const fenced = sent.map(({ event }) => event.token);

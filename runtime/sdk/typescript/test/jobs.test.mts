@@ -197,6 +197,17 @@ suite("gaps and fencing", { concurrency: 3 }, () => {
     });
   }
 
+  for (const status of [401, 403, 410]) {
+    test(`an outcome outlasts a proxy's ${status}`, async (t) => {
+      const { node, instance, finish } = await job(t, undefined, { drainTimeout: "1m" });
+      node.intercept = ({ body }) =>
+        body.outcomes && outcomesSent(node).length < 3 && [status, "log in"];
+      finish();
+      await instance.stop();
+      assert.deepEqual(outcomesSent(node), ["ack", "ack", "ack"]);
+    });
+  }
+
   for (const fault of ["drains", "dies", "hangs", "has no leader"]) {
     test(`a job moves to the next node if its node ${fault}`, async (t) => {
       const [next, node] = [await ScriptedNode.listen(t), await ScriptedNode.listen(t)];
