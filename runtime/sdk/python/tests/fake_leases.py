@@ -44,7 +44,9 @@ class Leases:
         self._grants: asyncio.Queue[dict[str, object]] = asyncio.Queue()
         self._n_leases = 0
 
-    def grant(self, *events: tidings.Event, offset: int = 0, **fields: object) -> str:
+    def grant(
+        self, *events: tidings.Event | tidings.RawEvent, offset: int = 0, **fields: object
+    ) -> str:
         """Leases one run, and returns its name. A token such as `L1.0` adds the offset."""
         self._n_leases += 1
         lease = f"L{self._n_leases}"

@@ -16,7 +16,7 @@ from fake_node import Call, fake_node, hang
 from support import Add, Job, python, until
 
 import tidings
-from tidings import Batch, Cancelled, Cx, Fatal, Instance, Limit, Service
+from tidings import Batch, Cancelled, Cx, Fatal, Instance, Limit, RawEvent, Service
 from tidings._step_values import input_hash, step_key
 from tidings.testing import RecordedCancellation, TestCx
 
@@ -453,12 +453,15 @@ async def test_a_stale_token_interrupts_its_handler(sign: str) -> None:
             await until(lambda: job.trail == ["waits", "cancelled", "waits"])
 
 
+@pytest.mark.parametrize("topic", ["jobs.eu", "jobs.us"])
 @pytest.mark.parametrize(("token", "outcome"), [("L1.0", "release"), ("L1.1", "ack")])
-async def test_a_batch_needs_only_the_first_token_of_each_key(token: str, outcome: str) -> None:
+async def test_a_batch_needs_only_the_first_token_of_each_key(
+    token: str, outcome: str, topic: str
+) -> None:
     """After a gap, a node fences a key's later events, although nobody else can take them."""
     service = Service("worker")
 
-    @service.on
+    @service.on(topic="jobs.*")
     async def store(batch: Batch[Job]) -> None:
         assert service._consumer
         [run] = service._consumer.attempts.runs
@@ -466,8 +469,17 @@ async def test_a_batch_needs_only_the_first_token_of_each_key(token: str, outcom
         await until(lambda: run._fenced)
 
     async with leasing_to(service) as leases:
-        leases.grant(Job(), Job())
+        leases.grant(*(RawEvent(it, "job.v1", {"key": "a"}, "a") for it in ("jobs.eu", topic)))
         assert await leases.kinds(2) == [("L1", 0, outcome), ("L1", 1, outcome)]
+
+
+async def test_a_key_from_another_topic_interrupts_its_stale_handler() -> None:
+    job = LongJob()
+    async with leasing_to(job.service) as leases:
+        await job.start(leases)
+        await until(lambda: job.service._consumer and job.service._consumer.attempts.slow_runs)
+        await leases.handle(Job(), offset=1, topic="other")
+        assert job.trail == ["waits", "cancelled"]
 
 
 @pytest.mark.usefixtures("patient_runs")

@@ -108,7 +108,6 @@ export class Attempts {
 
   /** A new event can reveal a stale token before any response does. */
   #fenceReplaced(events: readonly LeasedEvent[], instance: string): void {
-    const { isStateful } = this.host.plan;
     let offsets: Set<number> | undefined;
     for (const [run, grantedTo] of this.#runs) {
       const hasMoved = grantedTo !== instance;
@@ -117,8 +116,7 @@ export class Attempts {
         if (!hasMoved && !offsets.has(old.offset)) continue;
         const isReplaced = events.some(
           ({ topic, offset, key }) =>
-            (topic === old.topic && offset === old.offset) ||
-            (hasMoved && key && key === old.key && (isStateful || topic === old.topic)),
+            (topic === old.topic && offset === old.offset) || (hasMoved && key && key === old.key),
         );
         if (isReplaced) run.fence(old, "the event or its key was delivered again");
       }

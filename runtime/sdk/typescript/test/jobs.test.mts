@@ -286,14 +286,14 @@ suite("gaps and fencing", { concurrency: 3 }, () => {
     assert.deepEqual(outcomesSent(node), ["ack"]);
   });
 
-  for (const subject of ["event", "key"]) {
+  for (const subject of ["event", "key", "key in another topic"]) {
     test(`a redelivered ${subject} interrupts the old call, and does not run beside it`, async (t) => {
       const { node, calls, cx } = await job(t);
       if (subject === "event") {
         node.grantAgain(0, add("a", 1));
       } else {
         node.instance = "i2";
-        node.grant(add("a", 2));
+        node.grant(add("a", 2, subject === "key" ? {} : { topic: "other" }));
       }
       await until(() => node.outcomes.at(-1)?.outcome === "retry");
       assert.deepEqual([calls.length, cx.signal.aborted], [1, true]);

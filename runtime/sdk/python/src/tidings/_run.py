@@ -26,8 +26,8 @@ from .plan import Handler
 
 log = logging.getLogger("tidings")
 
-# A topic with a key, or with the offset of an event without one. A slot has one attempt at a time.
-Slot: TypeAlias = tuple[str, str | int]
+# A key in any topic, or a keyless event's topic and offset. A slot has one attempt at a time.
+Slot: TypeAlias = str | tuple[str, int]
 
 # After so many seconds, the other events of a run no longer wait for a slow handler.
 _SLOW_AFTER = 0.02
@@ -42,7 +42,7 @@ _numbers = itertools.count()
 
 
 def slot_of(event: Delivery) -> Slot:
-    return event.topic, event.key or event.offset
+    return event.key or (event.topic, event.offset)
 
 
 class Owner(Protocol):
