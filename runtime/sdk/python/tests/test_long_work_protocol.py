@@ -482,6 +482,21 @@ async def test_a_key_from_another_topic_interrupts_its_stale_handler() -> None:
         assert job.trail == ["waits", "cancelled"]
 
 
+@pytest.mark.parametrize("status", [401, 403, 422])
+async def test_a_dropped_outcome_is_released_by_a_new_subscription(status: int) -> None:
+    """Otherwise the heartbeats of a long job from the same grant would keep its event open."""
+    service = Service("worker")
+
+    @service.on
+    async def work(job: Job) -> None: ...
+
+    async with leasing_to(service) as leases:
+        leases.faults["report"], n_requests = problem(status), len(leases.requests)
+        leases.grant(Job())
+        await until(lambda: len(leases.requests) > n_requests)
+        assert not leases.requests[-1].get("holding")
+
+
 @pytest.mark.usefixtures("patient_runs")
 async def test_a_stale_token_with_an_outcome_interrupts_nothing() -> None:
     """A repeated report gets this response."""

@@ -163,22 +163,26 @@ export class Reporter {
       return this.#endReport(queues, this.host.subscription.pauseMs(error, ++this.#nFailures));
     const sent = queues.flatMap(({ items, nSent }) => items.slice(0, nSent));
     const fenced = sent.map(({ event }) => event.token);
-    if (error.status === 410 || error.status === 401) return this.#confirm(queues, { fenced });
+    if (error.status === 410) return this.#confirm(queues, { fenced });
+    if (error.status === 401) return this.#drop(queues, fenced);
     if (sent.length > 1) {
       for (const queue of queues) queue.isSuspect = true;
       return this.#endReport(queues, 0);
     }
     const rejected = sent[0]!;
     this.#logRefusal(rejected.event, error.message);
-    if (rejected.outcome.outcome !== "ack" && rejected.outcome.delay_ms === undefined) {
-      this.#confirm(queues, { fenced });
-      // The node releases the event once it is missing from `holding`.
-      return this.host.subscription.renew();
-    }
+    if (rejected.outcome.outcome !== "ack" && rejected.outcome.delay_ms === undefined)
+      return this.#drop(queues, fenced);
     // A proxy's limit may be raised before the next attempt.
     const outcome = error.status === 413 && error.code ? "unstorable" : "retry";
     rejected.outcome = { outcome, error: describe(error) };
     this.#endReport(queues, 0);
+  }
+
+  /** The node releases an event once it is missing from `holding`. */
+  #drop(queues: OutcomeQueue[], fenced: string[]): void {
+    this.#confirm(queues, { fenced });
+    this.host.subscription.renew();
   }
 
   #endReport(queues: OutcomeQueue[], pauseMs: number): void {

@@ -269,6 +269,17 @@ suite("gaps and fencing", { concurrency: 3 }, () => {
     assert.deepEqual(await node.settled(), ["ack"]);
   });
 
+  for (const status of [401, 403, 422]) {
+    test(`a new subscription releases an outcome that was dropped after a ${status}`, async (t) => {
+      const { node, finish } = await job(t);
+      const nSubscriptions = node.subscriptions.length;
+      node.intercept = ({ body }) => body.outcomes && problem(status, "rejected");
+      finish();
+      await until(() => node.subscriptions.length > nSubscriptions);
+      assert.deepEqual(node.subscriptions.at(-1)!.body.holding, []);
+    });
+  }
+
   test("an overdue handler frees its worker again after a reconnect", async (t) => {
     const { node, token, finish } = await job(t);
     node.notify("cancel", { service: "counter", token });

@@ -225,21 +225,29 @@ class Attempts:
             report.outcomes += outcomes
             sent.append((run, outcomes))
         if report.outcomes:
-            await self._send(report, post)
+            has_dropped = await self._send(report, post)
             for run, outcomes in sent:
                 run.confirm(outcomes)
+            if has_dropped:
+                # The node releases an event once it is missing from `holding`.
+                self._call_soon(self._subscription.renew)
 
-    async def _send(self, report: Report, post: Post, may_replace: bool = True) -> None:
-        """Halves a report that is too large or rejected, until the outcome at fault is alone."""
+    async def _send(self, report: Report, post: Post, may_replace: bool = True) -> bool:
+        """Halves a report that is too large or rejected, until the outcome at fault is alone.
+
+        Returns whether it gave up on a token that may still be open.
+        """
         outcomes, body = report.outcomes, _encode(report)
         self._has_reported = True
         if len(body) <= _REPORT_BYTES_MAX or len(outcomes) <= 1:
             try:
                 check_size(body)
-                return self._follow(await post(body))
+                self._follow(await post(body))
+                return False
             except Refused as refused:
                 if not (refused.status in _BAD_REPORT and outcomes and may_replace):
-                    return self._give_up(report, refused)
+                    self._give_up(report, refused)
+                    return refused.code != STALE_TOKEN
                 if len(outcomes) == 1:
                     token = outcomes[0].token
                     self._log_refusal(token, str(refused))
@@ -249,8 +257,8 @@ class Attempts:
                     failure = Outcome(token, kind, f"the outcome was refused: {refused}")
                     return await self._send(Report([failure]), post, may_replace=False)
         middle = len(outcomes) // 2
-        await self._send(Report(outcomes[:middle]), post)
-        await self._send(Report(outcomes[middle:]), post)
+        has_dropped = await self._send(Report(outcomes[:middle]), post)
+        return await self._send(Report(outcomes[middle:]), post) or has_dropped
 
     def _give_up(self, report: Report, refused: Refused) -> None:
         if not refused.code:
@@ -268,10 +276,13 @@ class Attempts:
         for refused in receipt.refused:
             self._log_refusal(refused.token, refused.detail)
         if receipt.cancelled or receipt.fenced:
-            # This may be the watchdog's thread, and the program may have closed its event loop.
-            with suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self.cancel, frozenset(receipt.cancelled))
-                self._loop.call_soon_threadsafe(self.fence, receipt.fenced)
+            self._call_soon(partial(self.cancel, frozenset(receipt.cancelled)))
+            self._call_soon(partial(self.fence, receipt.fenced))
+
+    def _call_soon(self, callback: Callable[[], None]) -> None:
+        # This may be the watchdog's thread, and the program may have closed its event loop.
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(callback)
 
     def _log_refusal(self, token: str, reason: str) -> None:
         events = (it for run in self.runs.copy() for it in run.deliveries if it.token == token)

@@ -112,7 +112,12 @@ class Subscription:
     def refresh(self) -> None:
         """Resubscribes if the demand has changed."""
         if self._subscriber.demand() not in (None, self._demand):
-            self._renew()
+            self.renew()
+
+    def renew(self) -> None:
+        """Replaces the open request."""
+        if self._scope and not self._scope.expired():
+            self._scope.reschedule(0)
 
     async def report(self, body: bytes, is_lazy: bool = False) -> Receipt:
         """Tries once at the subscribed node, and leaves that node if reports keep failing."""
@@ -125,7 +130,7 @@ class Subscription:
                 self._reports_failing_since = min(self._reports_failing_since, sent_at)
                 if monotonic() >= self._reports_failing_since + _transport.PATIENCE:
                     self._transport.nodes.leave(node)
-                    self._renew()
+                    self.renew()
             raise
         self._reports_failing_since = math.inf
         if self.is_streaming and sent_at > self._confirmed_at:
@@ -163,13 +168,9 @@ class Subscription:
         if self.is_read_model and not self.is_catching_up:
             if monotonic() > self.current_until:
                 # Only a new subscription's first push says whether events were missed.
-                return self._renew()
+                return self.renew()
             self.current_until = max(self.current_until, sent_at + _SILENCE_MAX)
         self._confirmed_at = sent_at
-
-    def _renew(self) -> None:
-        if self._scope and not self._scope.expired():
-            self._scope.reschedule(0)
 
     async def _subscribe(self, demand: Demand) -> bool:
         """Returns when the subscription has ended, and says whether to resubscribe at once."""
