@@ -497,6 +497,19 @@ async def test_a_dropped_outcome_is_released_by_a_new_subscription(status: int) 
         assert not leases.requests[-1].get("holding")
 
 
+@pytest.mark.parametrize("transport", ["auto", "http"])
+async def test_empty_subscriptions_cause_no_busy_loop(
+    transport: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TIDINGS_CLIENT__TRANSPORT", transport)
+    async with fake_leases() as leases:
+        grant = {"instance": "i", "service": "worker", "now_ms": 0, "events": []}
+        leases.faults["lease"], began = (200, grant), time.monotonic()
+        async with Instance(LongJob().service, server=leases.node.url):
+            await until(lambda: sum(it.path.endswith("/lease") for it in leases.node.calls) > 20)
+            assert time.monotonic() - began > 0.9
+
+
 @pytest.mark.usefixtures("patient_runs")
 async def test_a_stale_token_with_an_outcome_interrupts_nothing() -> None:
     """A repeated report gets this response."""

@@ -82,6 +82,8 @@ class Subscription:
         self._sequence = count(1)
         self._demand: Demand | None = None
         self._has_joined = False
+        # Whether the latest request has brought any events.
+        self._has_events = False
         # Expiring it cancels the open request.
         self._scope: asyncio.Timeout | None = None
         # When the latest answered frame was sent. No later push is older than that.
@@ -187,7 +189,8 @@ class Subscription:
         head = ClientHead("subscribe", service=self.name)
         request = RawRequest("POST", f"{self._path}/lease", _encode(body), head)
         request.on_push, request.on_cancel = self._on_push, self._subscriber.cancel
-        self._node, self._confirmed_at = self._transport.nodes.current, monotonic()
+        self._node, self._has_events = self._transport.nodes.current, False
+        self._confirmed_at = sent_at = monotonic()
         try:
             async with asyncio.timeout(None) as self._scope:
                 limit = _WAIT_MS / 1000 + _transport.PATIENCE
@@ -195,7 +198,9 @@ class Subscription:
             if not self.is_streaming:
                 # For example, another request has timed out and retired the socket.
                 raise Unavailable(f"{self._node}: the subscription ended without an answer")
-            return demand.max_events > 0
+            # A node that ends each subscription at once must not cause a busy loop.
+            has_waited = monotonic() > sent_at + _SHORT_PAUSE
+            return demand.max_events > 0 and (self._has_events or has_waited)
         except TimeoutError:
             return True
         finally:
@@ -213,6 +218,7 @@ class Subscription:
             self.is_streaming = self._has_joined = True
             self.error, self._n_failures = None, 0
             self._failing_since = self._reports_failing_since = math.inf
+        self._has_events |= bool(grant.events)
         self.is_catching_up = grant.is_catching_up
         # A push may have lain unread while this process was suspended or blocked.
         is_late = now > self._confirmed_at + _SILENCE_MAX
