@@ -510,6 +510,36 @@ async def test_empty_subscriptions_cause_no_busy_loop(
             assert time.monotonic() - began > 0.9
 
 
+@pytest.mark.parametrize("reaction", ["earlier", "later"])
+async def test_a_dead_letter_reaction_shares_its_key_with_no_handler(reaction: str) -> None:
+    """A reaction blocks its key at the node, so the earlier call's token must be stale."""
+    service, trail = Service("worker"), list[str]()
+
+    async def wait() -> None:
+        trail.append("starts")
+        try:
+            await asyncio.sleep(60)
+        finally:
+            trail.append("ends")
+
+    @service.on
+    async def work(job: Job) -> None:
+        await wait()
+
+    @service.on_dead_letter
+    async def react(job: Job, error: tidings.FinalError, cx: Cx) -> None:
+        await wait()
+
+    fields: dict[str, Any] = {"earlier": {}, "later": {}}
+    fields[reaction]["given_up"] = {"reason": "fatal", "error": ""}
+    async with leasing_to(service) as leases:
+        leases.grant(Job(), **fields["earlier"])
+        await until(lambda: any(it.get("running") for it in leases.reports))
+        leases.grant(Job(), offset=1, **fields["later"])
+        await until(lambda: trail.count("starts") == 2)
+        assert trail == ["starts", "ends", "starts"]
+
+
 @pytest.mark.usefixtures("patient_runs")
 async def test_a_stale_token_with_an_outcome_interrupts_nothing() -> None:
     """A repeated report gets this response."""

@@ -85,7 +85,7 @@ class Attempts:
         self.caller.is_calm = len(events) == 1
         # A redelivery can arrive before a heartbeat reveals that its earlier attempt is stale.
         for event in events if self.slow_runs else ():
-            if (earlier := self.slow_runs.get(slot_of(event))) and not event.given_up:
+            if earlier := self.slow_runs.get(slot_of(event)):
                 self.fence([it.token for it in earlier.running if slot_of(it) == slot_of(event)])
         scope = Scope(
             grant.service,

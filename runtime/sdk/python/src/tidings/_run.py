@@ -316,7 +316,7 @@ class Run:
 
     def _on_slow(self) -> None:
         self.release_unstarted()
-        self._slots = tuple(slot_of(it) for it in self.running if not it.given_up)
+        self._slots = tuple(slot_of(it) for it in self.running)
         self._owner.slow_runs |= dict.fromkeys(self._slots, self)
         if self._outcomes:
             self._owner.report_soon(self)
