@@ -10,6 +10,7 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
+from fake_leases import leasing_to, problem
 from support import ONCE, Job, operate, until
 
 import tidings
@@ -96,6 +97,21 @@ async def test_probes_follow_an_instance_through_an_outage_and_a_drain(
     assert while_stopping == [(200, "live"), (503, "intake: the instance is stopping")]
     with pytest.raises(ConnectionError):
         prober.get("/livez")
+
+
+async def test_the_first_failed_subscription_degrades_the_instance(
+    prober: Prober, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tidings._subscription._SILENCE_MAX", 600)
+    async with leasing_to(worker()) as leases:
+        # An earlier rejection must not make a later outage fail the probe.
+        for status, readiness in [(403, 503), (503, 200)]:
+            leases.faults["lease"] = problem(status)
+            await leases.node.sockets[-1].close()
+            await prober.until("/metrics", "\ntidings_instance_has_leader 0")
+            assert prober.get("/readyz")[0] == readiness
+            leases.faults.clear()
+            await prober.until("/metrics", "\ntidings_instance_has_leader 1")
 
 
 async def test_a_revoked_instance_is_not_ready(prober: Prober, tidings_node: StartNode) -> None:

@@ -73,12 +73,12 @@ class Consumer:
 
     @property
     def is_connected(self) -> bool:
-        return self._subscription.error is None
+        return self._subscription.is_connected
 
     @property
     def is_serving(self) -> bool:
         """Whether the service has joined and caught up. Unlike `is_ready`, it ignores outages."""
-        is_rejected = not self.is_connected and self._subscription.is_rejected
+        is_rejected = self._subscription.error is not None and self._subscription.is_rejected
         return self._has_registered and not is_rejected and not self._subscription.is_catching_up
 
     @property

@@ -92,6 +92,11 @@ class Subscription:
         self._failing_since = math.inf
         self._reports_failing_since = math.inf
 
+    @property
+    def is_connected(self) -> bool:
+        """Unlike `error`, which tolerates a short outage, it changes with the first failure."""
+        return self.error is None and self._failing_since == math.inf
+
     async def run(self) -> None:
         """Resubscribes until it is cancelled. Raises `PlanError` if the plan is rejected."""
         while True:
