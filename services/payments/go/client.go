@@ -26,6 +26,12 @@ var (
 	ErrFenced = errors.New("the attempt is fenced")
 	// ErrUnavailable means that the request can be repeated.
 	ErrUnavailable = errors.New("the node is unavailable")
+	// ErrRejected means that repeating the request would not help.
+	ErrRejected = errors.New("the request was rejected")
+	// ErrNoCapacity means that the service has used up its step quota.
+	ErrNoCapacity = errors.New("no capacity")
+	// ErrTooLarge means that a step or an outcome exceeds a size limit.
+	ErrTooLarge = errors.New("too large")
 )
 
 // Client sends JSON requests to one node, and fails over to the next.
@@ -92,19 +98,36 @@ func (c *Client) send(ctx context.Context, url string, body, result any) error {
 	defer response.Body.Close()
 
 	text, err := io.ReadAll(response.Body)
-	switch status := response.StatusCode; {
+	switch {
 	case err != nil:
 		return fmt.Errorf("%w: %w", ErrUnavailable, err)
-	case status == http.StatusGone:
-		return ErrFenced
-	case status == http.StatusTooManyRequests || status >= 500:
-		return fmt.Errorf("%w: %s", ErrUnavailable, text)
-	case status >= 300:
-		return fmt.Errorf("%s: %s", response.Status, text)
+	case response.StatusCode >= 300:
+		return fmt.Errorf("%w: %s: %s", classify(response.StatusCode, text), response.Status, text)
 	case result == nil:
 		return nil
 	}
 	return json.Unmarshal(text, result)
+}
+
+func classify(status int, body []byte) error {
+	var problem struct {
+		Code string `json:"code"`
+	}
+	// An error without a problem code comes from a proxy, so another node may still be reachable.
+	fromNode := json.Unmarshal(body, &problem) == nil && problem.Code != ""
+	switch {
+	case fromNode && status == 410:
+		return ErrFenced
+	case fromNode && status == 413:
+		return ErrTooLarge
+	case fromNode && status == 507:
+		return ErrNoCapacity
+	case status == 400 || status == 413 || status == 422:
+		return ErrRejected
+	case !fromNode || status == 408 || status == 429 || status >= 500:
+		return ErrUnavailable
+	}
+	return ErrRejected
 }
 
 func sleep(ctx context.Context, duration time.Duration) error {

@@ -147,7 +147,7 @@ func (w *Worker) start(ctx context.Context, event Event) {
 		call := w.journal.start(event)
 		outcome := w.handle(handlerCtx, attempt)
 		w.journal.end(call, event, outcome)
-		w.report(ctx, event.Token, outcome)
+		w.report(ctx, event.Token, outcome, true)
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		delete(w.attempts, event.Token)
@@ -175,10 +175,20 @@ func (w *Worker) handle(ctx context.Context, attempt *Attempt) (outcome Outcome)
 	case ctx.Err() != nil:
 		return Outcome{Kind: "timeout", Error: err.Error()}
 	}
+	return failure(err)
+}
+
+func failure(err error) Outcome {
+	switch {
+	case errors.Is(err, ErrNoCapacity):
+		return Outcome{Kind: "no_capacity", Error: err.Error()}
+	case errors.Is(err, ErrTooLarge):
+		return Outcome{Kind: "unstorable", Error: err.Error()}
+	}
 	return Outcome{Kind: "retry", Error: err.Error()}
 }
 
-func (w *Worker) report(ctx context.Context, token string, outcome Outcome) {
+func (w *Worker) report(ctx context.Context, token string, outcome Outcome, mayReplace bool) {
 	var response struct {
 		Refused json.RawMessage `json:"refused"`
 	}
@@ -192,9 +202,9 @@ func (w *Worker) report(ctx context.Context, token string, outcome Outcome) {
 		return
 	}
 	slog.Error("report failed", "error", err)
-	if outcome.Kind != "retry" {
-		// Use up an attempt. Otherwise the event would be redelivered forever.
-		w.report(ctx, token, Outcome{Kind: "retry", Error: err.Error()})
+	if mayReplace {
+		// Report a failure instead. Otherwise the event would be redelivered forever.
+		w.report(ctx, token, failure(err), false)
 	}
 }
 

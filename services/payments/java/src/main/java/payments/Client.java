@@ -1,5 +1,6 @@
 package payments;
 
+import com.fasterxml.jackson.core.JsonProcessingException;
 import com.fasterxml.jackson.databind.DeserializationFeature;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.PropertyNamingStrategies;
@@ -41,6 +42,16 @@ final class Client {
   static final class UnavailableException extends IOException {
     UnavailableException(String message) {
       super(message);
+    }
+  }
+
+  /** Repeating the request would not help, so the attempt ends with this outcome. */
+  static final class RejectedException extends IOException {
+    final String outcome;
+
+    RejectedException(String outcome, String message) {
+      super(message);
+      this.outcome = outcome;
     }
   }
 
@@ -105,14 +116,35 @@ final class Client {
       pending.cancel(true);
     }
 
-    int status = response.statusCode();
-    if (status == 410) {
-      throw new FencedException();
-    } else if (status == 429 || status >= 500) {
-      throw new UnavailableException(response.body());
-    } else if (status >= 300) {
-      throw new IOException(status + ": " + response.body());
+    if (response.statusCode() >= 300) {
+      throw classify(response.statusCode(), response.body());
     }
     return JSON.readTree(response.body());
+  }
+
+  private static IOException classify(int status, String body) {
+    // An error without a problem code comes from a proxy, so another node may still be reachable.
+    boolean fromNode = hasProblemCode(body);
+    String message = status + ": " + body;
+    if (fromNode && status == 410) {
+      return new FencedException();
+    } else if (fromNode && status == 413) {
+      return new RejectedException("unstorable", message);
+    } else if (fromNode && status == 507) {
+      return new RejectedException("no_capacity", message);
+    } else if (status == 400 || status == 413 || status == 422) {
+      return new RejectedException("retry", message);
+    } else if (!fromNode || status == 408 || status == 429 || status >= 500) {
+      return new UnavailableException(message);
+    }
+    return new RejectedException("retry", message);
+  }
+
+  private static boolean hasProblemCode(String body) {
+    try {
+      return JSON.readTree(body).path("code").isTextual();
+    } catch (JsonProcessingException e) {
+      return false;
+    }
   }
 }

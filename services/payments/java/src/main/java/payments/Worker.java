@@ -143,7 +143,7 @@ final class Worker {
             long call = journal.start(attempt.event());
             Outcome outcome = handle(job);
             journal.end(call, attempt.event(), outcome);
-            report(attempt.token(), outcome);
+            report(attempt.token(), outcome, true);
           } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
           } finally {
@@ -166,11 +166,17 @@ final class Worker {
       } else if (e.getCause() instanceof Attempt.CancelledException) {
         return Outcome.failure("dead_letter", "the event was cancelled");
       }
-      return Outcome.failure("retry", e.getCause().toString());
+      return failure(e.getCause());
     }
   }
 
-  private void report(String token, Outcome outcome) throws InterruptedException {
+  private static Outcome failure(Throwable error) {
+    String kind = error instanceof Client.RejectedException rejected ? rejected.outcome : "retry";
+    return Outcome.failure(kind, error.toString());
+  }
+
+  private void report(String token, Outcome outcome, boolean mayReplace)
+      throws InterruptedException {
     try {
       var request = Map.of("outcomes", List.of(new Reported(token, outcome)));
       JsonNode response = client.postUntilAnswered(path("report"), request);
@@ -179,9 +185,9 @@ final class Worker {
       // Either an earlier try was accepted, or the event has moved on.
     } catch (IOException e) {
       log("report failed", e);
-      if (!outcome.kind().equals("retry")) {
-        // Use up an attempt. Otherwise the event would be redelivered forever.
-        report(token, Outcome.failure("retry", e.getMessage()));
+      if (mayReplace) {
+        // Report a failure instead. Otherwise the event would be redelivered forever.
+        report(token, failure(e), false);
       }
     }
   }
