@@ -51,6 +51,7 @@ type Attempt struct {
 	worker    *Worker
 	started   time.Time
 	interrupt context.CancelCauseFunc
+	returned  chan struct{} // Closed once the handler has returned.
 }
 
 // LoadState decodes the key's state. It leaves state unchanged if the key has none.

@@ -131,22 +131,29 @@ func (w *Worker) lease(ctx context.Context, sequence, maxEvents int) {
 func (w *Worker) start(ctx context.Context, event Event) {
 	handlerCtx, interrupt := context.WithCancelCause(ctx)
 	attempt := &Attempt{Event: event, worker: w, started: time.Now(), interrupt: interrupt}
+	attempt.returned = make(chan struct{})
 
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	var interrupted []*Attempt
 	for _, older := range w.attempts {
 		sameEvent := older.Topic == event.Topic && older.Offset == event.Offset
 		if sameEvent || event.Key != "" && older.Key == event.Key {
 			older.interrupt(ErrFenced)
+			interrupted = append(interrupted, older)
 		}
 	}
 	w.attempts[event.Token] = attempt
 
 	go func() {
 		defer interrupt(nil)
+		for _, older := range interrupted {
+			<-older.returned // Handlers for one key must never overlap.
+		}
 		call := w.journal.start(event)
 		outcome := w.handle(handlerCtx, attempt)
 		w.journal.end(call, event, outcome)
+		close(attempt.returned)
 		w.report(ctx, event.Token, outcome, true)
 		w.mu.Lock()
 		defer w.mu.Unlock()
@@ -155,7 +162,7 @@ func (w *Worker) start(ctx context.Context, event Event) {
 }
 
 func (w *Worker) handle(ctx context.Context, attempt *Attempt) (outcome Outcome) {
-	ctx, cancel := context.WithTimeout(ctx, handlerTimeout)
+	ctx, cancel := context.WithDeadline(ctx, attempt.started.Add(handlerTimeout))
 	defer cancel()
 	defer func() {
 		if cause := recover(); cause != nil {
@@ -163,7 +170,10 @@ func (w *Worker) handle(ctx context.Context, attempt *Attempt) (outcome Outcome)
 		}
 	}()
 
-	outcome, err := w.handler(ctx, attempt)
+	err := ctx.Err() // The attempt may have ended while it waited for an older handler.
+	if err == nil {
+		outcome, err = w.handler(ctx, attempt)
+	}
 	switch {
 	case err == nil:
 		return outcome

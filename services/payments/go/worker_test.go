@@ -75,3 +75,20 @@ func TestErrorResponses(t *testing.T) {
 		})
 	}
 }
+
+func TestRedeliveryWaitsForTheInterruptedHandler(t *testing.T) {
+	calls := make(chan string, 8)
+	worker := testWorker(func(ctx context.Context, attempt *Attempt) (Outcome, error) {
+		calls <- "start " + attempt.Token
+		<-ctx.Done()
+		time.Sleep(200 * time.Millisecond)
+		calls <- "end " + attempt.Token
+		return Outcome{}, ctx.Err()
+	}, node(t, make(chan string, 8), "", 0, ""))
+
+	worker.start(t.Context(), Event{Token: "A", Key: "ada"})
+	expect(t, calls, "start A")
+	worker.start(t.Context(), Event{Token: "B", Key: "ada"})
+	expect(t, calls, "end A")
+	expect(t, calls, "start B")
+}

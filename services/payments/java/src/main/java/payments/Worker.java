@@ -6,6 +6,7 @@ import com.fasterxml.jackson.annotation.JsonUnwrapped;
 import com.fasterxml.jackson.databind.JsonNode;
 import java.io.IOException;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.UUID;
@@ -37,7 +38,8 @@ final class Worker {
     Outcome handle(Attempt attempt) throws Exception;
   }
 
-  private record Job(Attempt attempt, FutureTask<Outcome> task) {
+  /** A cancelled task is done at once, so {@code returned} tracks the handler itself. */
+  private record Job(Attempt attempt, FutureTask<Outcome> task, CompletableFuture<Void> returned) {
     void interrupt() {
       task.cancel(true);
     }
@@ -129,20 +131,26 @@ final class Worker {
   }
 
   private void start(Attempt attempt) {
+    var interrupted = new ArrayList<Job>();
     for (Job older : jobs.values()) {
       boolean sameKey = attempt.key() != null && attempt.key().equals(older.attempt().key());
       if (sameKey || attempt.position().equals(older.attempt().position())) {
         older.interrupt();
+        interrupted.add(older);
       }
     }
-    var job = new Job(attempt, new FutureTask<>(() -> handler.handle(attempt)));
+    var task = new FutureTask<>(() -> handler.handle(attempt));
+    var job = new Job(attempt, task, new CompletableFuture<>());
     jobs.put(attempt.token(), job);
     threads.execute(
         () -> {
           try {
+            // Handlers for one key must never overlap.
+            interrupted.forEach(older -> older.returned().join());
             long call = journal.start(attempt.event());
             Outcome outcome = handle(job);
             journal.end(call, attempt.event(), outcome);
+            job.returned().complete(null);
             report(attempt.token(), outcome, true);
           } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
