@@ -62,6 +62,16 @@ func (a *Attempt) LoadState(state any) error {
 	return json.Unmarshal(a.State.Value, state)
 }
 
+// isOverdue reports whether the handler is still running after its timeout.
+func (a *Attempt) isOverdue() bool {
+	select {
+	case <-a.returned:
+		return false
+	default:
+		return time.Since(a.started) > handlerTimeout
+	}
+}
+
 type recordedStep struct {
 	Name   string          `json:"name"`
 	State  string          `json:"state"`

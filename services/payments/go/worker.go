@@ -223,15 +223,20 @@ func (w *Worker) heartbeat(ctx context.Context) {
 	if len(held) == 0 {
 		return
 	}
-	var running []object
+	running, overdue := []object{}, []Outcome{}
 	for token, attempt := range held {
 		running = append(running, object{"token": token, "for_ms": time.Since(attempt.started).Milliseconds()})
+		if attempt.isOverdue() {
+			// This frees a worker and alerts operators. The key still waits for the handler.
+			overdue = append(overdue, Outcome{Token: token, Kind: "overdue"})
+		}
 	}
+	request := object{"running": running, "outcomes": overdue}
 	var response struct {
 		Fenced    []string `json:"fenced"`
 		Cancelled []string `json:"cancelled"`
 	}
-	switch err := w.client.Post(ctx, w.path("report"), object{"running": running}, &response); {
+	switch err := w.client.Post(ctx, w.path("report"), request, &response); {
 	case errors.Is(err, ErrFenced):
 		w.fence(slices.Collect(maps.Keys(held)))
 	case err != nil:

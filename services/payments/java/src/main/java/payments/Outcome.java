@@ -8,6 +8,7 @@ record Outcome(@JsonProperty("outcome") String kind, String error, Object state,
   record Emit(String topic, String type, String key, Object data) {}
 
   static final Outcome RELEASE = new Outcome("release", null, null, null);
+  static final Outcome OVERDUE = new Outcome("overdue", null, null, null);
 
   static Outcome ack(Object state, List<Emit> emit) {
     return new Outcome("ack", null, state, emit);

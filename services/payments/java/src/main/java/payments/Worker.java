@@ -43,6 +43,15 @@ final class Worker {
     void interrupt() {
       task.cancel(true);
     }
+
+    boolean hasTimedOut() {
+      return attempt.elapsed().compareTo(HANDLER_TIMEOUT) >= 0;
+    }
+
+    /** Whether the handler is still running after its timeout, despite the interrupt. */
+    boolean isOverdue() {
+      return hasTimedOut() && task.isCancelled() && !returned.isDone();
+    }
   }
 
   private record Reported(String token, @JsonUnwrapped Outcome outcome) {}
@@ -167,7 +176,9 @@ final class Worker {
       return job.task().get();
     } catch (CancellationException e) {
       log("handler interrupted", job.attempt().position());
-      return isOverdue(job) ? Outcome.failure("timeout", "the handler timed out") : Outcome.RELEASE;
+      return job.hasTimedOut()
+          ? Outcome.failure("timeout", "the handler timed out")
+          : Outcome.RELEASE;
     } catch (ExecutionException e) {
       if (e.getCause() instanceof Client.FencedException) {
         return Outcome.RELEASE;
@@ -205,10 +216,10 @@ final class Worker {
       while (true) {
         Thread.sleep(HEARTBEAT_INTERVAL.toMillis());
         List<Job> held = List.copyOf(jobs.values());
-        held.stream().filter(Worker::isOverdue).forEach(Job::interrupt);
         if (!held.isEmpty()) {
           heartbeat(held);
         }
+        held.stream().filter(Job::hasTimedOut).forEach(Job::interrupt);
       }
     } catch (InterruptedException e) {
       Thread.currentThread().interrupt();
@@ -221,8 +232,15 @@ final class Worker {
             .map(Job::attempt)
             .map(it -> Map.of("token", it.token(), "for_ms", it.elapsed().toMillis()))
             .toList();
+    // This frees a worker and alerts operators. The key still waits for the handler.
+    var overdue =
+        held.stream()
+            .filter(Job::isOverdue)
+            .map(job -> new Reported(job.attempt().token(), Outcome.OVERDUE))
+            .toList();
     try {
-      JsonNode response = client.post(path("report"), Map.of("running", running));
+      var request = Map.of("running", running, "outcomes", overdue);
+      JsonNode response = client.post(path("report"), request);
       fence(response.path("fenced"));
       fence(response.path("cancelled"));
     } catch (Client.FencedException e) {
@@ -254,10 +272,6 @@ final class Worker {
 
   private String path(String route) {
     return "/v1/services/" + service + "/" + route;
-  }
-
-  private static boolean isOverdue(Job job) {
-    return job.attempt().elapsed().compareTo(HANDLER_TIMEOUT) >= 0;
   }
 
   private static void log(String message, Object detail) {
