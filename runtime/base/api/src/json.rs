@@ -38,21 +38,39 @@ pub fn check_limits(json: &RawValue) -> Result<(), Undecodable> {
     if may_exceed_limits(json.get().as_bytes()) { check(json.get()) } else { Ok(()) }
 }
 
-/// Looks for many brackets or digits, a surrogate escape, or a long exponent. A match inside a string is harmless.
+/// Looks for many brackets or digits, a surrogate escape, or a long exponent. A match inside a string only costs time.
 #[allow(clippy::needless_bitwise_bool, reason = "only loops without branches are vectorized")]
 fn may_exceed_limits(json: &[u8]) -> bool {
     let from = |start| json.get(start..).unwrap_or_default();
-    let mut is_suspect = false;
+    let mut may_have_exponent = false;
+    let mut has_surrogate = false;
     for (((a, b), c), d) in json.iter().zip(from(1)).zip(from(2)).zip(from(3)) {
         let is_exponent = matches!(a, b'e' | b'E') & (b.is_ascii_digit() | (*b == b'+'));
-        is_suspect |= is_exponent & c.is_ascii_digit() & d.is_ascii_digit();
-        is_suspect |= (*a == b'\\') & (*b == b'u') & matches!(c, b'd' | b'D');
+        may_have_exponent |= is_exponent & c.is_ascii_digit() & d.is_ascii_digit();
+        has_surrogate |= (*a == b'\\') & (*b == b'u') & matches!(c, b'd' | b'D');
     }
     // A longer number fills at least one of these chunks.
     let mut chunks = json.chunks_exact(SAFE_DIGITS_MAX / 2);
-    is_suspect
+    has_surrogate
+        || (may_have_exponent && has_long_exponent(json))
         || chunks.any(|chunk| chunk.iter().all(u8::is_ascii_digit))
         || (json.len() > 2 * DEPTH_MAX && count_opening_brackets(json) > DEPTH_MAX)
+}
+
+/// Whether an `e` and at least three digits end a value. In a hexadecimal ID, more of the string follows them.
+fn has_long_exponent(json: &[u8]) -> bool {
+    for after_e in json.split(|it| matches!(it, b'e' | b'E')).skip(1) {
+        let exponent = after_e.strip_prefix(b"+").unwrap_or(after_e);
+        let n_digits = exponent.iter().take_while(|it| it.is_ascii_digit()).count();
+        let ends_value = match exponent.get(n_digits) {
+            Some(next) => matches!(next, b',' | b']' | b'}') || next.is_ascii_whitespace(),
+            None => json.ends_with(after_e),
+        };
+        if n_digits >= 3 && ends_value {
+            return true;
+        }
+    }
+    false
 }
 
 fn count_opening_brackets(json: &[u8]) -> usize {
@@ -126,6 +144,10 @@ mod tests {
                 "-1E+309",
                 "1e0309",
                 "1e-999",
+                "[1e309,2]",
+                "[1e309]",
+                r#"{"e":1e309}"#,
+                "[1e309\n]",
                 r#""\ud800""#,
                 r#""\uDC00""#,
                 r#""\ud83d\ude00""#,
@@ -142,5 +164,6 @@ mod tests {
             assert_eq!(check_limits(json).is_ok(), check(&text).is_ok(), "{text}");
         }
         assert!(!may_exceed_limits(br#"{"name":"Zo\u00eb","sizes":[1.5e10,2]}"#));
+        assert!(!may_exceed_limits(br#"["550e8400-e29b-41d4-a716-4e6655e40000","e123e4"]"#));
     }
 }
