@@ -157,9 +157,10 @@ impl Leases {
     ) -> Option<Arc<SharedService>> {
         let is_responsible = |task: &&Task| {
             let consumer = &task.service.consumer;
-            if token.client.can_claim {
+            if consumer.client.credential.as_ref() != credential {
+                false
+            } else if token.client.can_claim {
                 consumer.token_client() == token.client
-                    && consumer.client.credential.as_ref() == credential
             } else {
                 task.id == token.place.lease.task
             }

@@ -7,7 +7,7 @@ use tidings_api::error_codes::DISK_SLOW;
 use tidings_gateway::limits::REPORT_BYTES_MAX;
 
 use crate::common::{Served, pause};
-use crate::leases::{LEASE, ONE_EVENT, publish, wait_for_group};
+use crate::leases::{LEASE, ONE_EVENT, REPORT, publish, wait_for_group};
 use crate::roles::Person;
 use crate::socket_client::{Message, Socket, message, native};
 use crate::{EVENTS, end_of, served};
@@ -109,6 +109,17 @@ fn set_permissions(node: &Served, name: &str, permissions: &Value) {
 fn step(event: &Value) -> String {
     let step = json!({"name": "a", "result": 7, "started_ms": 1, "duration_ms": 2});
     json!({"token": event["token"], "step": step}).to_string()
+}
+
+#[test]
+fn a_token_is_stale_for_another_credential_of_its_service() {
+    let node = served();
+    let [ann, bob] = ["ann", "bob"].map(|name| program(&node, name));
+    let headers = |person: &Person| format!("content-type: application/json\r\n{}", person.headers);
+    assert_eq!(node.ask("POST", EVENTS, &headers(&ann), EVENT).status, 201);
+    let event = node.ask("POST", LEASE, &headers(&ann), ONE_EVENT).json()["events"][0].take();
+    assert_eq!(node.ask("POST", REPORT, &headers(&bob), &ack(&event)).code(), "T0312");
+    assert_eq!(node.ask("POST", REPORT, &headers(&ann), &ack(&event)).status, 200);
 }
 
 #[test]
