@@ -18,6 +18,7 @@ mod nulls;
 mod ownership;
 mod patterns;
 mod quotas;
+mod random_frames;
 mod reconnects;
 mod replies;
 mod roles;
