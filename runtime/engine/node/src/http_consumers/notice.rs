@@ -7,7 +7,7 @@ use crate::http_consumers::token::Token;
 /// Most notices that wait for one socket.
 const QUEUED_NOTICES_MAX: usize = 256;
 
-/// A notice. Its fields are the body of its message.
+/// What a node can tell a socket's client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// This node will stop, so the client should send its next requests elsewhere.
