@@ -637,10 +637,10 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 pub const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// How long a leader keeps [claimed](crate::claim) events and their keys for their client.
 pub const CLAIM_KEPT_FOR: Duration = Duration::from_secs(60);
-/// The claimed events of one group.
-pub const GROUP_CLAIMS_MAX: usize = 16_384;
-/// The claimed events of all groups.
+/// The claimed events of all groups. Each group has a [fair quota](crate::fair_quota) of them.
 pub const ALL_CLAIMS_MAX: usize = 32_768;
+/// That quota while no other group has claims.
+pub const GROUP_CLAIMS_MAX: usize = ALL_CLAIMS_MAX / 2;
 /// How long a node that has stopped its own handlers waits for the handlers of other nodes that are
 /// shutting down too, at least.
 pub const PEERS_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -74,7 +74,7 @@ impl Metadata {
         self.delivery.attempt
     }
 
-    /// Fencing token: grows whenever a process joins or leaves the group.
+    /// Fencing token: grows whenever an instance joins or leaves the service, or a lease expires.
     ///
     /// A process that was suspended cannot know that its events were given to another process. If your own
     /// database keeps the highest token of each key and refuses writes with a lower one, a late

@@ -43,7 +43,7 @@ export interface Metadata {
   readonly key: string;
   /** The number of this call for the event, from 1. */
   readonly attempt: number;
-  /** A fencing token, which grows whenever an instance joins or leaves the service. */
+  /** A fencing token, which grows whenever an instance joins or leaves the service, or a lease expires. */
   readonly fence: number;
   /** When the event was published. */
   readonly time: Date;

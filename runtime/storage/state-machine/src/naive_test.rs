@@ -609,7 +609,7 @@ impl Model {
                 self.redrive(group, read_at, dead_letters)
             }
             Command::RetractCrash { events } => Ok(self.retract_crash(&events)),
-            Command::Claim { .. } | Command::EndClaims { .. } => {
+            Command::Claim { .. } | Command::EndClaims { .. } | Command::Fence { .. } => {
                 unreachable!("`claims` has tests of its own")
             }
             Command::ReportCrash { events, .. } => {

@@ -374,6 +374,8 @@ pub enum Command {
     Claim { group: GroupId, claims: Vec<Claim> },
     /// Ends these claims. A later claim of the same event stays.
     EndClaims { group: GroupId, claims: Vec<Claim> },
+    /// Starts a group's next epoch, so that the events of an expired lease are redelivered with a higher fencing token.
+    Fence { group: GroupId },
 
     // Corruption
     /// Gives up events of which no node has a good copy. Each replica that cannot read them puts gaps in their place.
@@ -564,6 +566,7 @@ impl Command {
             | Self::RetractCrash { .. }
             | Self::Claim { .. }
             | Self::EndClaims { .. }
+            | Self::Fence { .. }
             | Self::GiveUpEvents { .. }
             | Self::AddDeadLetter { .. }
             | Self::EditDeadLetter { .. }
@@ -681,6 +684,7 @@ impl Command {
             | Self::RetractCrash { .. }
             | Self::Claim { .. }
             | Self::EndClaims { .. }
+            | Self::Fence { .. }
             | Self::GiveUpEvents { .. }
             | Self::EditDeadLetter { .. }
             | Self::Redrive { .. }

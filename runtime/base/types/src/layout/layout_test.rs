@@ -487,9 +487,10 @@ fn kind_of(command: &Command) -> u8 {
         Command::DeclareHandlers { .. } => 49,
         Command::Claim { .. } => 50,
         Command::EndClaims { .. } => 51,
-        Command::GiveUpEvents { .. } => 52,
-        Command::DiscardJournals { .. } => 53,
-        Command::LoadAsks { .. } => 54,
+        Command::Fence { .. } => 52,
+        Command::GiveUpEvents { .. } => 53,
+        Command::DiscardJournals { .. } => 54,
+        Command::LoadAsks { .. } => 55,
     }
 }
 

@@ -263,6 +263,7 @@ impl ServiceTask<'_> {
         let expired = self.turn(|service, _| service.check(now));
         if !expired.is_empty() {
             self.report_crash(&expired, now).await;
+            self.fence(now).await;
             self.turn(|service, now| service.table.expire(&expired, now));
         }
         if self.member.consumer.plan.is_broadcast {
@@ -294,6 +295,18 @@ impl ServiceTask<'_> {
         let command = Command::ReportCrash { events, may_be_late: false, client };
         if let Err(error) = node.pubsub().run(command).await {
             warn!(service = %consumer.group, %error, "reporting the crash of an instance failed");
+        }
+    }
+
+    /// Raises the fencing token before expired events return, because their handlers may only be suspended.
+    async fn fence(&self, now: Duration) {
+        let Membership { node, consumer, group, .. } = self.member;
+        // Without a leader, the command would only hold up the task's timers.
+        if !self.member.instance().member_lease().is_valid(now) {
+            return;
+        }
+        if let Err(error) = node.run(Command::Fence { group: *group }).await {
+            warn!(service = %consumer.group, %error, "fencing an expired lease failed");
         }
     }
 

@@ -303,6 +303,26 @@ fn a_silent_client_is_named_and_is_fenced_once_its_job_has_moved() {
     wait_for(&node, "/v1/status", |status| !is_named(status));
 }
 
+/// No instance joins or leaves between the two deliveries.
+#[test]
+fn the_event_of_an_expired_lease_moves_with_a_higher_fence() {
+    for workers in [json!(1), Value::Null] {
+        let node = served();
+        node.post("/v1/topics", r#"{"name":"users"}"#);
+        let [mut frozen, mut other] = ["a", "b"].map(Client::new);
+        frozen.body["lease_ms"] = 1_000.into();
+        for client in [&mut frozen, &mut other] {
+            client.body["plan"]["workers"] = workers.clone();
+            client.body["wait_ms"] = 50.into();
+            client.ask(&node, &[]);
+        }
+        publish(&node, &["ann"]);
+        let expired = frozen.lease(&node);
+        let moved = other.lease(&node);
+        assert!(moved["fence"].as_u64() > expired["fence"].as_u64(), "{expired} {moved}");
+    }
+}
+
 #[test]
 #[ignore = "takes seconds"]
 fn a_subscriber_without_reports_loses_its_workers_until_it_reports_again() {

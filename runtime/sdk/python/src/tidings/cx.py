@@ -208,7 +208,7 @@ class Cx(Generic[State, Db]):
 
     @property
     def fence(self) -> int:
-        """A token that grows whenever an instance joins or leaves the service.
+        """A token that grows whenever an instance joins or leaves the service, or a lease expires.
 
         If your database refuses writes with a lower token than it has seen for the key, a
         process that has lost the event without knowing it changes nothing.

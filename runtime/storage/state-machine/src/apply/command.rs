@@ -164,6 +164,7 @@ fn execute(
         }
         Command::Claim { group, claims } => claims::claim(state, group, claims, effects),
         Command::EndClaims { group, claims } => claims::end_claims(state, group, claims, effects),
+        Command::Fence { group } => claims::fence(state, group, effects),
         Command::AddDeadLetter { dead_letter, wall_ms, is_forced, emitted } => {
             let group = dead_letter.group;
             let event = TopicOffset::new(dead_letter.topic, dead_letter.offset);

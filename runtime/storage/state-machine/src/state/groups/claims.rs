@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use tidings_types::claim::{Claim, ClaimKind};
 use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::fair_quota::FairQuota;
 use tidings_types::id::GroupId;
-use tidings_types::limits::{ALL_CLAIMS_MAX, GROUP_CLAIMS_MAX};
+use tidings_types::limits::ALL_CLAIMS_MAX;
 use tidings_types::offset::TopicOffset;
 
 use crate::state::StateMachine;
@@ -21,7 +22,9 @@ pub(crate) fn claim(
     let n_everywhere: usize = state.groups.values().map(|it| it.claims.len()).sum();
     let found = group_mut(&mut state.groups, group)?;
     let n_new = claims.iter().filter(|it| !found.claims.contains_key(&it.event)).count();
-    if found.claims.len() + n_new > GROUP_CLAIMS_MAX || n_everywhere + n_new > ALL_CLAIMS_MAX {
+    // Tokens can be forged, so one service must not be able to crowd out the others.
+    let quota = FairQuota::new(ALL_CLAIMS_MAX, n_everywhere, found.claims.len());
+    if n_new > 0 && !quota.admits(n_new) {
         return Err(Refused::TooManyClaims);
     }
     // Even a rejected claim proves that its client has been alive since that delivery.
@@ -101,5 +104,17 @@ pub(crate) fn end_claims(
     if !events.is_empty() {
         effects.push(Effect::Cancelling { group, events });
     }
+    Ok(CommandReply::Done)
+}
+
+/// Starts the next epoch, as a change of members does.
+pub(crate) fn fence(
+    state: &mut StateMachine,
+    group: GroupId,
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let found = group_mut(&mut state.groups, group)?;
+    found.fence();
+    effects.push(found.members_changed(group));
     Ok(CommandReply::Done)
 }

@@ -1,8 +1,10 @@
 //! Tests which claims the log accepts, and which crash reports they withdraw.
 
+use std::sync::Arc;
+
 use tidings_types::claim::{Claim, ClaimKind, ClientKey};
 use tidings_types::effect::{CommandReply, Refused};
-use tidings_types::id::{Incarnation, InstanceNonce, NodeId, ProcessId};
+use tidings_types::id::{GroupId, Incarnation, InstanceNonce, NodeId, ProcessId};
 use tidings_types::layout::command::{Command, InstanceHost, PoisonEvent, ReplayEmits};
 use tidings_types::limits::GROUP_CLAIMS_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
@@ -165,6 +167,48 @@ fn claims_are_bounded() {
     assert_eq!(claim((0..n_max).map(at).collect()), Ok(()));
     assert_eq!(claim(vec![at(n_max)]), Err(Refused::TooManyClaims));
     assert_eq!(claim(vec![first]), Ok(()));
+}
+
+#[test]
+fn a_service_can_claim_only_half_of_what_the_others_leave() {
+    let mut state = with_events(1);
+    let claim = join_to_claim(&mut state, 1);
+    let claims = |n_claims| {
+        let at = |offset| Claim { event: TopicOffset::new(TOPIC, Offset::new(offset)), ..claim };
+        (0..n_claims as u64).map(at)
+    };
+    let mut greedy = state.groups[&GROUP].clone();
+    Arc::make_mut(&mut greedy).claims.extend(claims(GROUP_CLAIMS_MAX).map(|it| (it.event, it)));
+    state.groups.insert(GroupId::new(99), greedy);
+    let mut claim = |n_claims| {
+        let claims = claims(n_claims).collect();
+        command(&mut state, Command::Claim { group: GROUP, claims }).map(drop)
+    };
+    assert_eq!(claim(GROUP_CLAIMS_MAX / 2 + 1), Err(Refused::TooManyClaims));
+    assert_eq!(claim(GROUP_CLAIMS_MAX / 2), Ok(()));
+}
+
+#[test]
+fn retracting_a_later_crash_leaves_a_gap_for_its_client_to_withdraw() {
+    let (mut state, claim) = setup();
+    report_crash(&mut state, claim.client);
+    let events =
+        vec![PoisonEvent { group: GROUP, topic: TOPIC, offset: Offset::ZERO, n_crashes: 1 }];
+    let report = Command::ReportCrash { events: events.clone(), may_be_late: false, client: None };
+    command(&mut state, report).unwrap();
+    command(&mut state, Command::RetractCrash { events }).unwrap();
+    command(&mut state, Command::Claim { group: GROUP, claims: vec![claim] }).unwrap();
+    assert_eq!(n_crashes(&state), 0);
+}
+
+#[test]
+fn an_expired_attempt_can_be_claimed_after_its_fence() {
+    let (mut state, claim) = setup();
+    report_crash(&mut state, claim.client);
+    command(&mut state, Command::Fence { group: GROUP }).unwrap();
+    assert!(state.groups[&GROUP].epoch > claim.epoch);
+    assert!(is_accepted(&mut state, claim));
+    assert_eq!(n_crashes(&state), 0);
 }
 
 /// Adds a hosted instance of this client, and returns the command that closes it.

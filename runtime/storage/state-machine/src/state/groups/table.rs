@@ -56,10 +56,11 @@ pub(crate) type Removals = BTreeMap<NodeId, (Incarnation, u32)>;
 /// number of crashes.
 pub(crate) type PoisonEvents = BTreeMap<TopicOffset, u32>;
 
-/// A disconnection that counts as a crash until its process returns.
+/// One of a possible poison event's crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SuspectedCrash {
-    client: ClientKey,
+    /// Set if the process has only disconnected. Its return withdraws the crash.
+    client: Option<ClientKey>,
     epoch: GroupEpoch,
     /// The event's earlier failures, if the report has added one.
     failures_before: Option<FailureRecord>,
@@ -102,7 +103,7 @@ pub(crate) struct Group {
     /// Whether an operator has paused the group.
     pub(crate) is_paused: bool,
     pub(crate) poison_events: PoisonEvents,
-    /// The crashes in `poison_events` that can still be withdrawn, oldest first.
+    /// The crashes that `poison_events` counts, oldest first.
     pub(crate) suspected_crashes: BTreeMap<TopicOffset, Vec<SuspectedCrash>>,
     /// The events that are kept for the clients that run them. They may have been settled meanwhile.
     pub(crate) claims: BTreeMap<TopicOffset, Claim>,
@@ -281,7 +282,7 @@ impl Group {
     }
 
     /// Starts the next epoch. Only the successes of earlier deliveries still count.
-    const fn fence(&mut self) {
+    pub(super) const fn fence(&mut self) {
         // No delivery in flight is four billion epochs old, and a replica must never panic.
         self.epoch = GroupEpoch::new(self.epoch.get().wrapping_add(1));
     }
@@ -594,7 +595,7 @@ impl Group {
         // A step tells a crash from a deploy by the attempt's number. A late report would fence a healthy attempt.
         let interrupts_step = !may_be_late && self.steps.has_running(event);
         let is_failure = is_counted || interrupts_step;
-        if let Some(client) = client.filter(|_| n_before <= EVENT_CRASHES_MAX) {
+        if n_before <= EVENT_CRASHES_MAX {
             let failures_before = is_failure.then_some(failures);
             let crash = SuspectedCrash { client, epoch: self.epoch, failures_before };
             self.suspected_crashes.entry(event).or_default().push(crash);
@@ -625,7 +626,7 @@ impl Group {
         let n_crashes = self.poison_events.get_mut(&TopicOffset { topic, offset });
         *n_crashes.filter(|it| it.checked_sub(1) == Some(n_before))? = n_before;
         if let Some(crashes) = self.suspected_crashes.get_mut(&TopicOffset { topic, offset }) {
-            crashes.pop();
+            crashes.truncate(n_before as usize);
         }
         if n_before == 0 {
             self.clear_poison_events(topic, offset..offset.next(), quota);
@@ -645,7 +646,7 @@ impl Group {
         let mut withdrawn = Vec::new();
         for (&event, crashes) in &mut self.suspected_crashes {
             if let Some(idx) =
-                crashes.iter().rposition(|it| it.client == client && it.epoch >= since)
+                crashes.iter().rposition(|it| it.client == Some(client) && it.epoch >= since)
             {
                 withdrawn.push((event, crashes.remove(idx)));
             }
