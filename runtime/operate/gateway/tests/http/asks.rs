@@ -178,7 +178,12 @@ fn a_wrong_ask_is_refused_and_sends_no_request() {
         assert!(refused.text().contains(detail), "{}", refused.text());
     }
     let program = Person::new(&node, "program", "service", Some(("mail", "users")));
-    let report = json!({"outcomes": [leased.outcome(asking(&[request("a")]))]}).to_string();
+    publish(&node, &["bob"]);
+    let body = json!({"plan": stateful(), "wait_ms": 30_000, "lease_ms": 600_000}).to_string();
+    let grant = program.ask(&node, "POST /v1/services/mail/lease", &body).json();
+    let mut outcome = leased.outcome(asking(&[request("a")]));
+    outcome["token"] = grant["events"][0]["token"].clone();
+    let report = json!({"outcomes": [outcome]}).to_string();
     assert_eq!(
         program.ask(&node, &format!("POST {}", leased.report_path), &report).code(),
         "T0218"

@@ -115,11 +115,10 @@ fn step(event: &Value) -> String {
 fn a_token_is_stale_for_another_credential_of_its_service() {
     let node = served();
     let [ann, bob] = ["ann", "bob"].map(|name| program(&node, name));
-    let headers = |person: &Person| format!("content-type: application/json\r\n{}", person.headers);
-    assert_eq!(node.ask("POST", EVENTS, &headers(&ann), EVENT).status, 201);
-    let event = node.ask("POST", LEASE, &headers(&ann), ONE_EVENT).json()["events"][0].take();
-    assert_eq!(node.ask("POST", REPORT, &headers(&bob), &ack(&event)).code(), "T0312");
-    assert_eq!(node.ask("POST", REPORT, &headers(&ann), &ack(&event)).status, 200);
+    assert_eq!(node.ask("POST", EVENTS, &ann.headers, EVENT).status, 201);
+    let event = node.ask("POST", LEASE, &ann.headers, ONE_EVENT).json()["events"][0].take();
+    assert_eq!(node.ask("POST", REPORT, &bob.headers, &ack(&event)).code(), "T0312");
+    assert_eq!(node.ask("POST", REPORT, &ann.headers, &ack(&event)).status, 200);
 }
 
 #[test]

@@ -309,17 +309,19 @@ fn the_event_of_an_expired_lease_moves_with_a_higher_fence() {
     for workers in [json!(1), Value::Null] {
         let node = served();
         node.post("/v1/topics", r#"{"name":"users"}"#);
-        let [mut frozen, mut other] = ["a", "b"].map(Client::new);
-        frozen.body["lease_ms"] = 1_000.into();
-        for client in [&mut frozen, &mut other] {
-            client.body["plan"]["workers"] = workers.clone();
-            client.body["wait_ms"] = 50.into();
-            client.ask(&node, &[]);
-        }
+        let lease = |client, wait_ms: u64| {
+            let mut body = Client::new(client).body;
+            body["plan"]["workers"] = workers.clone();
+            body["wait_ms"] = wait_ms.into();
+            body["lease_ms"] = 1_000.into();
+            node.post(LEASE, &body.to_string()).json()["events"][0].clone()
+        };
+        lease("other", 0);
         publish(&node, &["ann"]);
-        let expired = frozen.lease(&node);
-        let moved = other.lease(&node);
-        assert!(moved["fence"].as_u64() > expired["fence"].as_u64(), "{expired} {moved}");
+        let expired = lease("frozen", 30_000);
+        let moved = lease("other", 30_000);
+        let [before, after] = [expired, moved].map(|event| event["fence"].as_u64().unwrap());
+        assert!(after > before, "the fence has stayed at {before}");
     }
 }
 
