@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from framework_apps import HERE, KAFKA, faststream, nestjs, run, spring, watermill
-from framework_harness import PAGE, SETTINGS, Harness, blocks, wait_until
+from framework_harness import PAGE, SETTINGS, Harness, blocks, get, wait_until
 
 ORDER = {"customer": "ada"}
 [INT64] = [it["key_format"] for it in SETTINGS if "key_format" in it]
@@ -188,6 +188,9 @@ class TestWatermill_1_5_3:
         harness.bridge("from-watermill-nats")
         harness.send(watermill())
         assert harness.python_handler("main.OrderPlaced.v1").first(1)[0]["tags"] == []
+        # A service may handle its first events before it has registered its schemas.
+        schemas = f"{harness.url}/v1/topics/orders/schemas"
+        wait_until(lambda: "main.OrderPlaced.v1" in get(schemas), "the schema")
         harness.send(watermill(), command="send-null")
         reason = harness.rejection()
         assert "#/data/tags is null" in reason
