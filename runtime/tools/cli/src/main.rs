@@ -17,14 +17,10 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::FromArgMatches;
-use mimalloc::MiMalloc;
+use tidings_allocator as _;
 use tidings_command::context::Context;
 
 use crate::command::{Tidings, definition};
-
-/// A node frees most buffers on another thread than the one that has allocated them, which is cheap in mimalloc.
-#[global_allocator]
-static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> ExitCode {
     let matches = definition().try_get_matches().unwrap_or_else(|error| {
