@@ -12,15 +12,8 @@ use tidings_types::ask::{AnswerItem, AnswersPage, AnswersQuery, AskedRequest};
 use tidings_types::codec;
 use tidings_types::id::GroupId;
 use tidings_types::layout::ask_rows::AskRow;
-use tidings_types::limits::{
-    ASK_CONTEXT_BYTES_MAX, REPLY_BYTES_MAX, STORE_PAGE_BYTES_MAX, STORE_PAGE_ITEMS_MAX,
-};
+use tidings_types::limits::{STORE_PAGE_BYTES_MAX, STORE_PAGE_ITEMS_MAX};
 use tidings_types::store::Table;
-
-const _: () = assert!(
-    ASK_CONTEXT_BYTES_MAX + 2 * REPLY_BYTES_MAX < STORE_PAGE_BYTES_MAX,
-    "a scan gets beyond the answer of its first item, and so has that item"
-);
 
 /// Reads a page of the answers of one event. It may block on the disk.
 ///
@@ -72,20 +65,18 @@ impl AskRows<'_> {
         Ok(values.try_into().expect("the store returns a value for each key"))
     }
 
-    /// The first requests at these places, with the answers that have come in time.
+    /// The first requests at these places, with the answers that have come in time. Unlike a scan, lookups of new rows
+    /// never need the store's file.
     fn items(&self, places: Range<u32>, bytes_max: usize) -> Result<Vec<AnswerItem>, StoreError> {
-        let keys = AskRow::Answer { idx: places.start }
-            .until(AskRow::Answer { idx: places.end }, self.ask);
-        let page = self.store.scan(self.table, &keys, 2 * STORE_PAGE_ITEMS_MAX, bytes_max)?.value;
         let mut items = Vec::new();
-        let mut answer = None;
-        for (key, value) in page.rows {
-            match AskRow::parse(&key) {
-                Some(AskRow::Answer { .. }) => answer = Some(value),
-                Some(AskRow::Request { idx }) if items.len() < STORE_PAGE_ITEMS_MAX => {
-                    items.push(item(idx, &value, answer.take())?);
-                }
-                _ => {}
+        let mut n_bytes = 0;
+        for idx in places.take(STORE_PAGE_ITEMS_MAX) {
+            let rows = self.get([AskRow::Answer { idx }, AskRow::Request { idx }])?;
+            let [answer, Some(request)] = rows else { break };
+            n_bytes += request.len() + answer.as_ref().map_or(0, Bytes::len);
+            items.push(item(idx, &request, answer)?);
+            if n_bytes > bytes_max {
+                break;
             }
         }
         Ok(items)

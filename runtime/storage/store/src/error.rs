@@ -40,15 +40,19 @@ pub enum StoreError {
     /// would succeed without them.
     #[error("syncing {STORE_PATH} failed: {why}")]
     SyncFailed { why: String },
+    /// A read of a [`Store::memory_only`](crate::Store::memory_only) needs the file, or would take long.
+    #[error("the rows are not in memory")]
+    WouldBlock,
 }
 
 impl StoreError {
     /// Whether and how the caller can retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
-            Self::CatchingUp { .. } | Self::Io { .. } | Self::NoCapacityForCopy { .. } => {
-                RetryClass::SameRequest
-            }
+            Self::CatchingUp { .. }
+            | Self::Io { .. }
+            | Self::NoCapacityForCopy { .. }
+            | Self::WouldBlock => RetryClass::SameRequest,
             Self::Corrupted { .. } | Self::Foreign { .. } | Self::SyncFailed { .. } => {
                 RetryClass::Never
             }

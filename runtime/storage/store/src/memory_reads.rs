@@ -7,20 +7,20 @@ use crate::key::{self, MapKey};
 use crate::store::Store;
 
 impl Store {
+    /// The same store, whose reads fail with [`WouldBlock`](crate::StoreError::WouldBlock) instead of using the file. A lookup succeeds if
+    /// its rows were written since the last flush, and a scan only if nothing was ever flushed.
+    #[must_use]
+    pub fn memory_only(&self) -> Self {
+        let mut store = self.clone();
+        store.is_memory_only = true;
+        store
+    }
+
     /// The values that [`Store::get`] would return now. `None` if that call would need the file, or would fail.
     ///
     /// The applier waits meanwhile, so there should be few keys.
     pub fn get_in_memory(&self, table: Table, keys: &[Bytes]) -> Option<Vec<Option<Bytes>>> {
-        let layers = self.layers();
-        if layers.applied < layers.newest().index || layers.is_file_lost() {
-            return None;
-        }
-        let value_of = |key: &Bytes| {
-            let key = MapKey::new(key::full(table, key));
-            let in_frozen = || layers.frozen.as_ref()?.batch.get(&key);
-            let buffered = layers.buffer.batch.get(&key).or_else(in_frozen);
-            buffered.or_else(|| layers.file.is_none().then_some(None))
-        };
-        keys.iter().map(value_of).collect()
+        let keys: Vec<_> = keys.iter().map(|key| MapKey::new(key::full(table, key))).collect();
+        Some(self.get_buffered(&keys).ok()?.value)
     }
 }

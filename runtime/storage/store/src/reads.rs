@@ -72,6 +72,9 @@ impl Store {
     }
 
     fn get_keys(&self, keys: &[MapKey]) -> Result<Read<Vec<Option<Bytes>>>, StoreError> {
+        if self.is_memory_only {
+            return self.get_buffered(keys);
+        }
         let _pinned = self.pin_pages();
         let (base, buffered) =
             self.base_with(|buffer| keys.iter().map(|key| buffer.get(key)).collect::<Vec<_>>())?;
@@ -80,6 +83,24 @@ impl Store {
             rows.map(|(key, buffered)| buffered.map_or_else(|| view.get(key), Ok)).collect()
         });
         Ok(Read { applied: base.applied, value: values? })
+    }
+
+    /// Looks keys up without the file.
+    pub(crate) fn get_buffered(
+        &self,
+        keys: &[MapKey],
+    ) -> Result<Read<Vec<Option<Bytes>>>, StoreError> {
+        let layers = self.layers();
+        let Base { applied, frozen, file, .. } = layers.base()?;
+        let mut values = Vec::with_capacity(keys.len());
+        for key in keys {
+            match layers.buffer.batch.get(key).or_else(|| frozen.as_ref()?.batch.get(key)) {
+                Some(value) => values.push(value),
+                None if file.is_none() => values.push(None),
+                None => return Err(StoreError::WouldBlock),
+            }
+        }
+        Ok(Read { applied, value: values })
     }
 
     /// The first rows of a range. It stops at `n_rows_max` rows, or after the row with which keys and values
@@ -151,7 +172,7 @@ impl Store {
         limits: PageLimits,
         row_key: Option<&MapKey>,
     ) -> Result<(Base, WithRow<Page>), StoreError> {
-        let _pinned = self.pin_pages();
+        let _pinned = if self.is_memory_only { None } else { Some(self.pin_pages()) };
         let mut n_copied = limits.n_rows_max.min(EXCERPT_ROWS_MAX) + EXCERPT_SPARE_ROWS;
         // One further row shows that the range has more.
         let n_values_max = limits.n_rows_max.saturating_add(1);
@@ -160,6 +181,9 @@ impl Store {
                 let excerpt = buffer.excerpt(keys, direction, n_copied, n_values_max);
                 (excerpt, row_key.and_then(|key| buffer.get(key)))
             })?;
+            if self.is_memory_only && (base.file.is_some() || base.frozen.is_some()) {
+                return Err(StoreError::WouldBlock);
+            }
             let scan = |view: View<'_>| view.scan(complete.clone(), direction, limits);
             let Scan { page, tombstone_runs, error } = self.read(&base, Some(&excerpt), scan)?;
             error.inspect(|error| self.read_failed(&base, error));
@@ -178,6 +202,10 @@ impl Store {
                     _ => buffered_row.flatten(),
                 };
                 return Ok((base, WithRow { row: row.unwrap_or_default(), entries: page }));
+            }
+            // The buffer may have a million tombstones in this range.
+            if self.is_memory_only {
+                return Err(StoreError::WouldBlock);
             }
             n_copied *= 4;
         }

@@ -33,7 +33,11 @@ const OLD_COPY: &str = "it is an old copy";
 
 /// The tables of one replica. Clones share them.
 #[derive(Clone)]
-pub struct Store(Arc<Shared>);
+pub struct Store {
+    shared: Arc<Shared>,
+    /// See [`Store::memory_only`].
+    pub(crate) is_memory_only: bool,
+}
 
 struct Shared {
     layers: Mutex<Layers>,
@@ -99,12 +103,8 @@ impl Store {
         let layers = Layers { file: file.map(Arc::new), ..Layers::default() };
         let reader = files.reader.clone();
         let pages = RwLock::default();
-        Self(Arc::new(Shared {
-            layers: Mutex::new(layers),
-            files: Mutex::new(files),
-            pages,
-            reader,
-        }))
+        let shared = Shared { layers: Mutex::new(layers), files: Mutex::new(files), pages, reader };
+        Self { shared: Arc::new(shared), is_memory_only: false }
     }
 
     /// Takes the writes of the next applied entry, unless the file has them already.
@@ -147,7 +147,7 @@ impl Store {
         let intact = layers.file.as_ref().filter(|_| layers.corruption.is_none());
         let unused_bytes = intact.map_or(0, |file| file.unused_bytes);
         drop(layers);
-        unused_bytes >= COMPACTION_BYTES_MIN.max(self.0.reader.spare_bytes() / 2)
+        unused_bytes >= COMPACTION_BYTES_MIN.max(self.shared.reader.spare_bytes() / 2)
     }
 
     /// Sets the writes so far aside for the next flush. They join the writes of a flush that has failed, because
@@ -172,7 +172,7 @@ impl Store {
     pub fn flush(&self) -> Result<(), StoreError> {
         let written = self.write_frozen();
         // The reserve for these rows ends with their buffer.
-        self.0.reader.measure_space();
+        self.shared.reader.measure_space();
         if written.is_ok() {
             self.layers().frozen = None;
         }
@@ -196,14 +196,14 @@ impl Store {
         };
         let Some(Buffer { batch, last: Some(last) }) = frozen.as_deref() else { return Ok(frozen) };
         let after = Coverage { complete: last.index, newest: before.newest.max(*last) };
-        let free_bytes = self.0.reader.disk().free_bytes()?;
+        let free_bytes = self.shared.reader.disk().free_bytes()?;
         let step_bytes = STEP_BYTES_MIN.max(free_bytes / 4);
         if batch.disk_bytes_max() <= step_bytes && free_bytes >= LAST_FREE_BYTES {
             self.commit(&mut files, batch, after)?;
         } else {
             for part in batch.split(step_bytes).into_iter().filter(|it| it.n_bytes() > 0) {
                 let has_new_rows = part.rows().any(|(_, value)| value.is_some());
-                if has_new_rows && self.0.reader.disk().free_bytes()? < LAST_FREE_BYTES {
+                if has_new_rows && self.shared.reader.disk().free_bytes()? < LAST_FREE_BYTES {
                     return Err(StoreError::Io { why: "the disk is full".to_owned() });
                 }
                 self.commit(&mut files, &part, Coverage { complete: before.complete, ..after })?;
@@ -239,7 +239,7 @@ impl Store {
     }
 
     fn compact(&self) -> Result<(), StoreError> {
-        let _no_reads = self.0.pages.write();
+        let _no_reads = self.shared.pages.write();
         let files = self.files();
         let Some(file) = self.layers().file.clone() else { return Ok(()) };
         let compacted = file.compact().inspect_err(|error| self.failed(&files, &file, error))?;
@@ -265,12 +265,14 @@ impl Store {
             _ => Ok(found),
         });
         match &opened {
-            Ok(_) => self.0.reader.report_store_file(None),
+            Ok(_) => self.shared.reader.report_store_file(None),
             Err(StoreError::Corrupted { why }) => {
-                self.0.reader.report_store_file(Some(why.clone()))
+                self.shared.reader.report_store_file(Some(why.clone()))
             }
             Err(StoreError::Foreign { found, .. }) => {
-                self.0.reader.report_store_file(Some(format!("it belongs to cluster {found}")));
+                self.shared
+                    .reader
+                    .report_store_file(Some(format!("it belongs to cluster {found}")));
             }
             Err(_) => {}
         }
@@ -324,29 +326,29 @@ impl Store {
     /// Records that the file must be replaced. The log shows the first reason as corruption until then.
     pub(crate) fn note_corruption(&self, why: String) {
         let first = self.layers().corruption.get_or_insert(why).clone();
-        self.0.reader.report_store_file(Some(first));
+        self.shared.reader.report_store_file(Some(first));
     }
 
     /// Tells the log that the file was replaced.
     pub(crate) fn end_corruption(&self, _locked: &Files) {
-        self.0.reader.report_store_file(None);
-        self.0.reader.recheck_store();
+        self.shared.reader.report_store_file(None);
+        self.shared.reader.recheck_store();
     }
 
     pub(crate) fn reader(&self) -> &Reader {
-        &self.0.reader
+        &self.shared.reader
     }
 
     /// Keeps the pages of the file in their places.
     pub(crate) fn pin_pages(&self) -> RwLockReadGuard<'_, ()> {
-        self.0.pages.read()
+        self.shared.pages.read()
     }
 
     pub(crate) fn layers(&self) -> MutexGuard<'_, Layers> {
-        self.0.layers.lock()
+        self.shared.layers.lock()
     }
 
     pub(crate) fn files(&self) -> MutexGuard<'_, Files> {
-        self.0.files.lock()
+        self.shared.files.lock()
     }
 }

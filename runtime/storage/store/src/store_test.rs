@@ -246,6 +246,22 @@ fn large_cache_keeps_the_pages_of_a_flush() {
 }
 
 #[test]
+fn a_memory_only_store_fails_instead_of_reading_the_file() {
+    let mut subject = Subject::new();
+    let store = subject.store.memory_only();
+    let scan = || store.scan(TABLE, &KeyRange::with_prefix(Bytes::new()), 10, usize::MAX);
+    subject.apply(vec![put(1, "old"), put(2, "old")]);
+    assert_eq!(scan().unwrap().value.rows.len(), 2);
+    subject.flush().unwrap();
+    subject.apply(vec![put(1, "new")]);
+    assert_eq!(store.get(TABLE, &[key(1)]).unwrap().value, [Some("new".into())]);
+    assert_eq!(store.get(TABLE, &[key(1), key(2)]), Err(StoreError::WouldBlock));
+    assert_eq!(scan(), Err(StoreError::WouldBlock));
+    assert!(!subject.store.needs_repair());
+    subject.check_all();
+}
+
+#[test]
 fn only_reads_that_need_no_file_are_answered_from_memory() {
     let mut subject = Subject::new();
     let get = |subject: &Subject, numbers: &[u64]| {

@@ -61,7 +61,9 @@ impl From<StoreError> for Stop {
             StoreError::Corrupted { .. } | StoreError::Foreign { .. } => {
                 Self::Refused(error.to_string())
             }
-            StoreError::CatchingUp { .. } => Self::Wrong(error.to_string()),
+            StoreError::CatchingUp { .. } | StoreError::WouldBlock => {
+                Self::Wrong(error.to_string())
+            }
         }
     }
 }

@@ -48,6 +48,14 @@ impl Lookup {
 
     /// Reads the store of this node. The error says that the store cannot be read at all.
     pub(crate) async fn read(self, storage: &Storage) -> Result<Found, ReadStateError> {
+        match self.read_in_memory(&storage.store) {
+            Some(found) => Ok(found),
+            None => self.read_on_pool(storage).await,
+        }
+    }
+
+    /// As [`Lookup::read`], but always on the blocking pool.
+    pub(crate) async fn read_on_pool(self, storage: &Storage) -> Result<Found, ReadStateError> {
         let store = storage.store.clone();
         let read = move || {
             let nothing = store.get(Table::State(self.group), &[]);
@@ -55,6 +63,18 @@ impl Lookup {
             Ok(Found { applied, result: self.read_from(&store) })
         };
         storage.run_blocking(read).await.map_err(ReadStateError::unavailable)?
+    }
+
+    /// Reads at most one page on the caller's thread. `None` if that needs the disk, or fails.
+    pub(crate) fn read_in_memory(&self, store: &Store) -> Option<Found> {
+        // A listing may scan many pages.
+        if matches!(*self.query, StoreQuery::Keys(_)) {
+            return None;
+        }
+        let store = store.memory_only();
+        let applied = store.get(Table::State(self.group), &[]).ok()?.applied;
+        let reading = self.read_from(&store).ok()?;
+        Some(Found { applied, result: Ok(reading) })
     }
 
     fn read_from(&self, store: &Store) -> Result<StoreReading, ReadStateError> {
