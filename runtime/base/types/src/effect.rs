@@ -178,7 +178,12 @@ pub struct OffsetRange {
 
 impl OffsetRange {
     pub fn contains(&self, offset: Offset) -> bool {
-        self.first <= offset && offset < self.first.plus(self.n_events.into())
+        self.first <= offset && offset < self.end()
+    }
+
+    /// The offset after its last event.
+    pub fn end(&self) -> Offset {
+        self.first.plus(self.n_events.into())
     }
 }
 

@@ -43,7 +43,7 @@ impl Block {
 
     /// The offset after its last event.
     pub fn end(&self) -> Offset {
-        self.offset_range.first.plus(self.offset_range.n_events.into())
+        self.offset_range.end()
     }
 
     /// The event at this offset. `None` if it is not in this block.

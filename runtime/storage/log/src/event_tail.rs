@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use tidings_types::effect::OffsetRange;
 use tidings_types::id::TopicId;
 use tidings_types::offset::{LogIndex, Offset};
 
@@ -12,8 +13,8 @@ use crate::queue::pop_front_if;
 #[derive(Default)]
 pub(crate) struct EventTail {
     by_topic: BTreeMap<TopicId, VecDeque<Block>>,
-    /// All blocks in log order: index of the entry and topic.
-    order: VecDeque<(LogIndex, TopicId)>,
+    /// All blocks in log order: the index of their entry, and their offsets.
+    order: VecDeque<(LogIndex, OffsetRange)>,
 }
 
 impl EventTail {
@@ -22,13 +23,20 @@ impl EventTail {
             self.order.back().is_none_or(|&(last, _)| block.index >= last),
             "blocks are added in log order"
         );
-        self.order.push_back((block.index, block.offset_range.topic));
+        self.order.push_back((block.index, block.offset_range));
         self.by_topic.entry(block.offset_range.topic).or_default().push_back(block);
+    }
+
+    /// The offsets of the events in entries up to the given entry.
+    pub(crate) fn offsets_through(&self, through: LogIndex) -> impl Iterator<Item = &OffsetRange> {
+        self.order.iter().take_while(move |(index, _)| *index <= through).map(|(_, range)| range)
     }
 
     /// Removes the events of entries up to the given entry.
     pub(crate) fn evict(&mut self, through: LogIndex) {
-        while let Some((_, topic)) = pop_front_if(&mut self.order, |(index, _)| *index <= through) {
+        while let Some((_, OffsetRange { topic, .. })) =
+            pop_front_if(&mut self.order, |(index, _)| *index <= through)
+        {
             let blocks = self.by_topic.get_mut(&topic).expect("every topic in `order` has blocks");
             blocks.pop_front();
             if blocks.is_empty() {

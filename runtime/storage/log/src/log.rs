@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tidings_types::effect::Accepted;
+use tidings_types::effect::{Accepted, OffsetRange};
 use tidings_types::erasure::Erasure;
 use tidings_types::id::NodeId;
 use tidings_types::layout::frame::FrameHeader;
@@ -38,6 +38,11 @@ const MARK_EVERY_BYTES: u64 = 1 << 20;
 const ENTRY_OVERHEAD_BYTES: usize = 2 * size_of::<TailEntry>() + 64;
 /// The memory of each block of an entry's events, beside their bytes.
 const BLOCK_OVERHEAD_BYTES: usize = 2 * size_of::<Block>() + 64;
+
+/// The part of the tail's limit that stays in memory after everyone has passed it, for new readers and new leaders.
+const KEPT_TAIL_FRACTION: usize = 8;
+/// The most entries that one call releases, so that it does not delay a heartbeat.
+const RELEASED_ENTRIES_MAX: usize = 4_096;
 
 /// Positions of consecutive entries.
 struct Replayed {
@@ -331,6 +336,27 @@ impl Log {
         );
         if let Some(through) = evicted {
             self.shared.events().tail.evict(through);
+        }
+    }
+
+    /// Shrinks the tail towards an eighth of its limit. It drops applied entries up to `through`, and stops at the
+    /// first entry with events that are still needed.
+    pub fn release_tail(&mut self, through: LogIndex, is_needed: impl Fn(&OffsetRange) -> bool) {
+        let through = through.min(self.applied);
+        let kept_bytes = self.tail_bytes_max / KEPT_TAIL_FRACTION;
+        for _ in 0..RELEASED_ENTRIES_MAX {
+            let Some(oldest) = self.tail.front() else { return };
+            let index = oldest.entry.index;
+            if self.tail_bytes <= kept_bytes || index > through || oldest.position.is_none() {
+                return;
+            }
+            let mut events = self.shared.events();
+            if events.tail.offsets_through(index).any(&is_needed) {
+                return;
+            }
+            events.tail.evict(index);
+            self.tail_bytes -= oldest.n_bytes;
+            self.tail.pop_front();
         }
     }
 

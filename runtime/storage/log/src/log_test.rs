@@ -90,6 +90,34 @@ fn tail_is_limited_but_keeps_unapplied_entries() {
     assert_eq!(log.entry(index(41)), None);
 }
 
+#[test]
+fn the_tail_releases_the_entries_that_everyone_has_passed() {
+    let disk = MemoryDisk::new();
+    let options = LogOptions { tail_bytes_max: 64 << 10, ..LogOptions::small(SEGMENT) };
+    let OpenedLog { mut log, mut writer, .. } = start_with(&disk, options).unwrap();
+    let mut model = Model::default();
+    let entries: Vec<LogEntry> = (1..=60).map(|number| events(number, &[(1, 3)])).collect();
+    write(&mut log, &mut writer, entries.clone(), None).unwrap();
+    let oldest = |log: &Log| (1..).find(|&number| log.entry(index(number)).is_some()).unwrap();
+    log.release_tail(index(60), |_| false);
+    assert_eq!(oldest(&log), 1, "nothing is applied");
+    for entry in &entries {
+        model.apply(&mut log, entry);
+    }
+
+    log.release_tail(index(5), |_| false);
+    assert_eq!(oldest(&log), 6, "a follower needs the rest");
+    log.release_tail(index(60), |events| events.end() > Offset::new(31));
+    assert_eq!(oldest(&log), 11, "a group needs the rest");
+    let reader = log.reader();
+    assert_eq!(reader.read_tail(TopicId::new(1), Offset::new(29), 99), TailRead::Miss);
+    assert!(matches!(reader.read_tail(TopicId::new(1), Offset::new(30), 99), TailRead::Hit(_)));
+
+    log.release_tail(index(60), |_| false);
+    assert!((40..58).contains(&oldest(&log)), "the newest entries stay: {}", oldest(&log));
+    model.check(&log, false);
+}
+
 /// Entries with single small events need more memory for their bookkeeping than for their data.
 #[test]
 fn the_limit_of_the_tail_covers_the_overhead_of_small_entries() {

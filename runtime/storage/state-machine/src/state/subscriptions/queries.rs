@@ -79,6 +79,15 @@ impl SubscriptionQueries<'_> {
         Some(failed.message.as_ref().to_owned())
     }
 
+    /// Whether a group that has members and is not paused has yet to settle an event of a topic before `end`.
+    pub fn has_running_reader_before(self, topic: TopicId, end: Offset) -> bool {
+        let mut groups = self.state.readers.of(topic).filter_map(|id| self.state.groups.get(&id));
+        groups.any(|group| {
+            let floor = group.subscriptions.get(&topic).map(|it| it.cursor().floor());
+            !group.members.is_empty() && !group.is_paused && floor.is_some_and(|floor| floor < end)
+        })
+    }
+
     /// The ack floors of a group.
     pub fn floors_of(self, group: GroupId) -> BTreeMap<TopicId, Offset> {
         let subscriptions =
