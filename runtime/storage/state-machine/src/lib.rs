@@ -50,7 +50,7 @@ pub use state::cancellations::table::{CancellableHandlers, Cancellation};
 pub use state::cells::link::{LinkState, MIRROR_CURSORS_MAX, Recovery, RestoreEpochs};
 pub use state::cells::notes::OutgoingNote;
 pub use state::cells::queries::CellQueries;
-pub use state::checkpoint::DecodeError;
+pub use state::checkpoint::{CheckpointState, DecodeError};
 pub use state::cron::queries::CronQueries;
 pub use state::cron::table::{CronSchedule, LastTick};
 pub use state::dead_letters::queries::DeadLetterQueries;

@@ -834,7 +834,7 @@ fn compare_doctored(
     let mut model = Model::default();
     let mut state = StateMachine::new();
     let mut restarted = StateMachine::new();
-    let mut checkpoint = (state.clone(), state.encode());
+    let mut checkpoint = (state.for_checkpoint(), state.encode());
     let mut dead_letters = StoredDeadLetters::new();
     for (number, Entry { step_ms, ops, restarts }) in (1..).zip(entries) {
         let index = LogIndex::new(number);
@@ -876,7 +876,7 @@ fn compare_doctored(
         if restarts {
             let (clone, bytes) = &checkpoint;
             assert_eq!(clone.encode(), *bytes, "the clone changed with its original");
-            checkpoint = (state.clone(), state.encode());
+            checkpoint = (state.for_checkpoint(), state.encode());
             restarted = StateMachine::decode(&restarted.encode()).unwrap();
             assert_eq!(restarted, state);
             assert_eq!(restarted.encode(), checkpoint.1);

@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tidings_types::offset::Offset;
 
 /// Consecutive offsets that belong to one chunk.
-const CHUNK_OFFSETS: u64 = 1 << 14;
+const CHUNK_OFFSETS: u64 = 1 << 11;
 
 /// An ordered map. No chunk is empty, so maps with equal entries are equal.
 #[derive(Clone, Debug, PartialEq, Eq)]

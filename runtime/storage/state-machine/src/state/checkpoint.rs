@@ -130,7 +130,35 @@ pub(crate) fn check_version(bytes: &[u8]) -> Result<&[u8], UnknownVersion> {
     Ok(rest)
 }
 
+/// The state at one entry, until another thread encodes it.
+///
+/// It lacks the large indexes, which a checkpoint does not store. A plain clone would share them, and the next entries
+/// would copy them, because hashes spread even a few changes over all their shards.
+#[derive(Debug)]
+pub struct CheckpointState(Box<StateMachine>);
+
+impl CheckpointState {
+    /// See [`StateMachine::encode`].
+    pub fn encode(&self) -> Vec<u8> {
+        self.0.encode()
+    }
+
+    /// See [`StateMachine::digest`].
+    pub fn digest(&self) -> u64 {
+        self.0.digest()
+    }
+}
+
 impl StateMachine {
+    /// The part of the state that a checkpoint stores. It shares its memory with this state.
+    pub fn for_checkpoint(&self) -> CheckpointState {
+        let mut state = Box::new(self.clone());
+        state.recent_ids.drop_indexes();
+        state.requests.drop_indexes();
+        state.asks.drop_indexes();
+        CheckpointState(state)
+    }
+
     /// Encodes the state: the magic number, and then bincode that begins with the version.
     pub fn encode(&self) -> Vec<u8> {
         let contents = (MAGIC, self);

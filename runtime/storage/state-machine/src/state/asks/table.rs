@@ -189,6 +189,13 @@ impl AskTable {
         Some(ask)
     }
 
+    /// Drops the large fields that a checkpoint does not store. Afterwards, the table can only be encoded.
+    pub(crate) fn drop_indexes(&mut self) {
+        self.agenda = Agenda::default();
+        self.with_queue = ChunkedMap::new();
+        self.by_origin = ChunkedMap::new();
+    }
+
     /// Rebuilds derived fields after decoding. `false`: the decoded asks are invalid.
     pub(crate) fn restore(&mut self) -> bool {
         self.pages.restore();

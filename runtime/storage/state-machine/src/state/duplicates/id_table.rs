@@ -148,6 +148,14 @@ impl IdTable {
         self.remove_oldest_of(topic)
     }
 
+    /// Drops the large fields that a checkpoint does not store. Afterwards, the table can only be encoded.
+    pub(crate) fn drop_indexes(&mut self) {
+        self.index = FingerprintIndex::default();
+        for ids in self.topics.values_mut() {
+            ids.numbers = ChunkedMap::new();
+        }
+    }
+
     /// Rebuilds derived fields after decoding. `false`: the decoded ids are invalid, more than `n_max`, or have
     /// a number above `last`.
     pub(crate) fn restore(&mut self, n_max: usize, last: Offset) -> bool {
@@ -176,5 +184,27 @@ impl IdTable {
         if n_after == 0 {
             self.topics.remove(&topic);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A shared shard would be copied by its next change, which stops the replica if it happens to all of them.
+    #[test]
+    fn a_clone_for_a_checkpoint_shares_no_index_and_encodes_the_same() {
+        let mut table = IdTable::default();
+        for number in 1..1_000 {
+            let topic = TopicId::new(1);
+            let fingerprint =
+                Fingerprint { id_hash: number, topic, is_scheduled: true, emitter: None, hash: 0 };
+            let id = KnownId { fingerprint, original: 0, stored_ms: 0 };
+            table.insert(Offset::new(number), id, QuotaId::default);
+        }
+        let mut clone = table.clone();
+        clone.drop_indexes();
+        assert!(table.index.shards.values().all(|shard| Arc::strong_count(shard) == 1));
+        assert_eq!(tidings_types::codec::encode(&clone), tidings_types::codec::encode(&table));
     }
 }

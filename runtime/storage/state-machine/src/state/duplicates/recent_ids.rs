@@ -285,6 +285,12 @@ impl RecentIds {
             .map(|(&topic, _)| topic)
     }
 
+    /// Drops the large fields that a checkpoint does not store. Afterwards, the table can only be encoded.
+    pub(crate) fn drop_indexes(&mut self) {
+        self.scheduled.drop_indexes();
+        self.waiting.drop_indexes();
+    }
+
     /// Rebuilds derived fields after decoding. `false`: the decoded ids are invalid.
     pub(crate) fn restore(&mut self, last_sequence: u64) -> bool {
         self.appended.restore(APPENDED_BYTES_MAX)

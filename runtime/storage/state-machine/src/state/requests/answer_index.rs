@@ -185,6 +185,14 @@ impl AnswerIndex {
         }
     }
 
+    /// Drops the large fields that a checkpoint does not store. Afterwards, the table can only be encoded.
+    pub(super) fn drop_indexes(&mut self) {
+        self.by_block = Arc::default();
+        self.by_id = IdIndex::default();
+        self.memory = Usage::default();
+        self.disk = Usage::default();
+    }
+
     /// Rebuilds derived fields after decoding. `false`: the decoded batches are invalid.
     pub(super) fn restore(&mut self) -> bool {
         for (number, batch) in std::mem::take(&mut self.batches).iter() {

@@ -264,6 +264,15 @@ impl RequestTable {
         self.answers.insert(&new, now_ms, effects);
     }
 
+    /// Drops the large fields that a checkpoint does not store. Afterwards, the table can only be encoded.
+    pub(crate) fn drop_indexes(&mut self) {
+        self.answers.drop_indexes();
+        self.offsets = FingerprintIndex::default();
+        self.unsettled.clear();
+        self.deadlines = Agenda::default();
+        self.forwarded = ChunkedMap::new();
+    }
+
     /// Rebuilds derived fields after decoding. `false`: the decoded requests are invalid.
     pub(crate) fn restore(&mut self) -> bool {
         for (topic, requests) in self.topics.clone() {
