@@ -451,6 +451,7 @@ impl Delivered {
         let mut n_settled = 0;
         let mut n_delivered = 0;
         while n_settled < N {
+            self.dispatcher.advance(self.now);
             let outbox = self.dispatcher.outbox();
             assert!(outbox.reads.is_empty(), "accepted events come with their payloads");
             outbox.notices.clear();

@@ -220,6 +220,8 @@ counts! {
     event_fetches,
     /// Compressed records sections that a replica has accepted.
     compressed_sections,
+    /// Compressed sections that members have received with their batches.
+    sent_sections,
     /// Flushes of a store.
     flushes,
     /// Reads of rows for a snapshot.

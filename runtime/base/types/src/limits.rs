@@ -102,6 +102,8 @@ pub const SHARD_OUTCOMES_BYTES_MAX: usize = 4 * ENTRY_BYTES_MAX;
 pub const ENTRIES_IN_FLIGHT: usize = 2;
 /// Entries that a leader has proposed and not yet committed.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 64;
+/// How long a leader tells a follower of each commit at once, after that follower has said that callers wait there.
+pub const FOLLOWER_WAITS_FOR: Duration = Duration::from_secs(1);
 /// How long a publish waits for its result.
 pub const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time without a result after which a batch is resent. The delay doubles with each attempt.
@@ -235,6 +237,8 @@ pub const RETURN_AFTER: Duration = Duration::from_millis(20);
 pub const MEMBER_UNRECEIVED_BYTES_MAX: usize = 4 * MIB;
 /// The bytes after which a member reports the arrival of deliveries.
 pub const MEMBER_RECEIVED_BYTES: usize = MIB;
+/// The uncompressed size of the log's sections that a busy member holds, so that its batches can refer to them.
+pub const MEMBER_SECTIONS_BYTES_MAX: usize = 4 * MIB;
 /// Events of one group that the leader reads before a worker is free for them.
 pub const READ_AHEAD_EVENTS: usize = 4_096;
 /// The time after which the leader reads past the events that it has read ahead, unless workers have taken all of them.

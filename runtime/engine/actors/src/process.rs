@@ -122,6 +122,11 @@ impl ProcessHandle {
         self.0.publisher.topic_store()
     }
 
+    /// The runtime of the PubSub actor. Its tasks delay heartbeats, so each of their polls must be short.
+    pub fn pubsub_runtime(&self) -> &Handle {
+        &self.0.runtimes.pubsub
+    }
+
     /// The runtime for HTTP and reads. Handlers and user routes must not run on it.
     pub fn core(&self) -> &Handle {
         &self.0.runtimes.core

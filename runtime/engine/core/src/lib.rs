@@ -34,6 +34,8 @@ pub mod worker_batches;
 
 pub mod session;
 
+pub mod selection;
+
 pub mod message;
 
 pub mod compression;

@@ -21,8 +21,10 @@ use tidings_types::effect::{BatchReply, CommandReply, Refused};
 use tidings_types::id::{NodeId, ProducerId, Token};
 use tidings_types::layout::entry::CommitMark;
 use tidings_types::leader_request::LeaderRequest;
+use tidings_types::offset::TopicOffset;
 use tidings_types::quota::QuotaExceeded;
 
+use crate::selection::Selection;
 use crate::session::{SessionId, ToLeader, ToMember};
 
 /// A message from one process to another.
@@ -72,6 +74,10 @@ pub enum Message {
     ToMember { session: SessionId, message: ToMember },
     /// The sender has a replica and is not a member of the cluster yet. The leader adds it.
     JoinCluster,
+    /// A batch from the dispatcher to a group member, which refers to sections of the log.
+    Selection { session: SessionId, selection: Box<Selection> },
+    /// No further selection refers to the sections that start at these events.
+    ReleaseSections { session: SessionId, sections: Vec<TopicOffset> },
 }
 
 /// Why a proposal was not made. No part of the batch is stored.

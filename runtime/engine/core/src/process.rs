@@ -49,6 +49,7 @@ use crate::process::leader::LeaderSearch;
 use crate::process::memberships::GroupMemberships;
 use crate::process::requests::Requests;
 use crate::producer::{BatchSender, OpenBatches, Producer};
+use crate::selection::HeldSections;
 use crate::session::{SessionId, ToMember};
 
 pub use leader::{ClusterView, Leader};
@@ -106,6 +107,7 @@ pub struct Process<R> {
     /// When they are reported again, unless there is a reply.
     report_crash_at: Duration,
     member: Member,
+    sections: HeldSections,
     /// Pending work of the member, in order.
     work: VecDeque<Work>,
     drain: Drain,
@@ -154,6 +156,7 @@ impl<R> Process<R> {
             poison_events,
             report_crash_at: now.mono,
             member,
+            sections: HeldSections::default(),
             work: VecDeque::new(),
             drain: Drain::No,
             tick_at: now.mono,

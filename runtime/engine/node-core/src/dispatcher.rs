@@ -16,6 +16,9 @@
 //! The scheduler's gates enforce the rules in `failures` and `fairness`. In a stateful group, an event also waits for
 //! its key's row (`scheduler/rows`), and `keyed_state` commits its success and fires timers.
 //!
+//! Inputs only change a group. [`Dispatcher::advance`] then delivers and proposes for all of them at once, so inputs
+//! that arrive together share batches, sections and confirmations.
+//!
 //! The dispatcher has no durable state and keeps nothing from one term to the next. A new leader
 //! starts with a [`GroupSnapshot`] of each group, and members report the events that they hold when
 //! they resume.
@@ -106,7 +109,7 @@ pub struct Dispatcher {
     used: Budget,
     /// The time of the current turn.
     now: Clocks,
-    /// Groups that changed in this turn.
+    /// The groups that have changed since they last advanced.
     dirty: Vec<GroupId>,
     /// When groups want to be woken, in ms of cluster time. Outdated entries are harmless.
     wakes: BinaryHeap<Reverse<(u64, GroupId)>>,
@@ -189,7 +192,7 @@ impl Dispatcher {
         &mut self.outbox
     }
 
-    /// The cluster time at which [`Dispatcher::wake`] must be called if nothing else happens.
+    /// The cluster time at which [`Dispatcher::advance`] must be called if nothing else happens.
     pub(crate) fn wake_at_ms(&self) -> Option<u64> {
         self.wakes.peek().map(|&Reverse((at_ms, _))| at_ms)
     }
@@ -350,9 +353,10 @@ impl Dispatcher {
         });
     }
 
-    /// Does everything that is due. An early call is harmless.
-    pub(crate) fn wake(&mut self, now: Clocks) {
-        self.turn(now, |_| {});
+    /// Does everything that earlier inputs have made possible, and everything that is due. The caller must call it
+    /// after each input, but may pass further inputs first. An early call is harmless.
+    pub fn advance(&mut self, now: Clocks) {
+        self.turn(now, Self::advance_groups);
     }
 
     /// Sets the nodes that were removed from the cluster. From the next turn on, no possible poison event
@@ -448,6 +452,11 @@ impl Dispatcher {
         })
     }
 
+    /// The number of processes that are members of a group.
+    pub(crate) fn n_members(&self, group: GroupId) -> usize {
+        self.groups.get(&group).map_or(0, |found| found.members.n_members())
+    }
+
     /// Number of groups that subscribe to a topic.
     pub(crate) fn n_subscribers(&self, topic: TopicId) -> usize {
         self.subscribers.get(&topic).map_or(0, Vec::len)
@@ -499,6 +508,7 @@ impl Dispatcher {
     fn remove_group(&mut self, group: GroupId) {
         self.subscribers.values_mut().for_each(|groups| groups.retain(|of| *of != group));
         self.proposals.remove_group(group);
+        self.dirty.retain(|dirty| *dirty != group);
         if let Some(removed) = self.groups.remove(&group) {
             self.used = self.used - removed.scheduler.usage();
             let callers = removed.commits.callers().into_iter();
@@ -537,10 +547,7 @@ impl Dispatcher {
                     }
                 }
             }
-            &Effect::GroupRemoved { group } => {
-                self.remove_group(group);
-                self.dirty.retain(|dirty| *dirty != group);
-            }
+            &Effect::GroupRemoved { group } => self.remove_group(group),
             Effect::Write(StoreWrite::Put { table: Table::Timers(group), key, .. }) => {
                 if self.groups.contains_key(group)
                     && let Some(timers) = &mut self.mark_dirty(*group).timers
@@ -593,7 +600,7 @@ impl Dispatcher {
         }
     }
 
-    /// Marks the group, so that it [advances](GroupDispatcher::advance) at the end of the turn.
+    /// Marks the group, so that the next [`Dispatcher::advance`] visits it.
     fn mark_dirty(&mut self, group: GroupId) -> &mut GroupDispatcher {
         let found = self.groups.entry(group).or_default();
         if found.mark_dirty() {
@@ -602,11 +609,10 @@ impl Dispatcher {
         found
     }
 
-    /// Makes a change at the time `now`, and then does everything that it has made possible.
+    /// Makes a change at the time `now`.
     fn turn<T>(&mut self, now: Clocks, change: impl FnOnce(&mut Self) -> T) -> T {
         self.now = now;
         let result = change(self);
-        self.advance();
         assert!(self.is_leading || self.groups.is_empty(), "only a leader has groups");
         result
     }
@@ -653,7 +659,7 @@ impl Dispatcher {
     }
 
     /// Advances each group that has changed or whose wake-up is due.
-    fn advance(&mut self) {
+    fn advance_groups(&mut self) {
         while let Some(&Reverse((at_ms, group))) = self.wakes.peek() {
             if self.now.cluster_ms < at_ms {
                 break;

@@ -37,8 +37,8 @@ pub enum NodeInput<R> {
     /// The driver has passed on the inputs that were waiting when
     /// [`Replica::is_gathering`](tidings_replica::Replica::is_gathering) became true.
     Gathered,
-    /// A follower waits for all committed entries, so a leader sends its commit index without a delay.
-    AnnounceCommit,
+    /// Callers at this follower wait for committed entries, so a leader tells it of commits without a delay.
+    FollowerWaits(NodeId),
     /// Transfers leadership to another replica, because this node is about to stop.
     TransferLeadership { to: NodeId },
     /// The replica has cut off the end of its log, and stops waiting for these nodes.

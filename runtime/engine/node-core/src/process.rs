@@ -35,6 +35,7 @@ mod replica;
 mod requests;
 mod rest;
 mod screened_batches;
+mod sent_sections;
 mod step_calls;
 mod steps;
 mod throttling;
@@ -70,6 +71,7 @@ use crate::process::publish_rates::PublishRates;
 use crate::process::requests::Requests;
 use crate::process::rest::Rest;
 use crate::process::screened_batches::ScreenedBatches;
+use crate::process::sent_sections::SentSections;
 use crate::process::step_calls::{StepCall, StepCalls};
 use crate::screening::{Screened, screen};
 use crate::task::{Done, EventRead, ReadResult, StoreResult};
@@ -143,6 +145,12 @@ struct Delivery {
     work: VecDeque<Work>,
     /// The number of [`Work::MemberTurn`] in `work`.
     n_member_turns: usize,
+    /// Whether `work` has a [`Work::Advance`].
+    is_advance_queued: bool,
+    /// The new events and outcomes that the dispatcher has taken since it last advanced.
+    n_unadvanced_events: usize,
+    /// The stored sections that the members of other processes hold.
+    sent_sections: SentSections,
 }
 
 /// A piece of delivery work, which waits until the log has had its turn.
@@ -170,6 +178,8 @@ enum Work {
     },
     /// The next piece of work of this node's member. The process keeps the piece itself.
     MemberTurn,
+    /// Lets the dispatcher act on all work before it.
+    Advance,
     Wake,
     StepCall(StepCall),
 }
@@ -197,6 +207,9 @@ impl<R> NodeProcess<R> {
             n_reads: 0,
             work: VecDeque::new(),
             n_member_turns: 0,
+            is_advance_queued: false,
+            n_unadvanced_events: 0,
+            sent_sections: SentSections::default(),
         };
         let mut node = Self {
             process: Process::new(process, now),
@@ -252,6 +265,11 @@ impl<R> NodeProcess<R> {
         self.process.is_drained()
     }
 
+    /// Whether [`NodeProcess::deliver`] has something to do.
+    pub fn has_delivery_work(&self) -> bool {
+        !self.delivery.work.is_empty()
+    }
+
     /// Whether no event of a group is in flight and every outcome is committed. Dead letters that
     /// wait for free quota do not count. `None` if this process does not lead.
     pub fn is_group_idle(&self, group: GroupId) -> Option<bool> {
@@ -294,7 +312,9 @@ impl<R> NodeProcess<R> {
                 self.edit_state(now, group, edit, reply, out)
             }
             NodeInput::Gathered => self.turn_replica(now, ReplicaInput::Gathered, out),
-            NodeInput::AnnounceCommit => self.turn_replica(now, ReplicaInput::AnnounceCommit, out),
+            NodeInput::FollowerWaits(follower) => {
+                self.turn_replica(now, ReplicaInput::FollowerWaits(follower), out);
+            }
             NodeInput::TransferLeadership { to } => {
                 self.turn_replica(now, ReplicaInput::TransferLeadership { to }, out);
             }
@@ -359,6 +379,7 @@ impl<R> NodeProcess<R> {
             self.hand_over(now, out);
             self.join_cluster(now, out);
             self.raise_version(now);
+            self.release_sections(now, out);
             if self.delivery.dispatcher.waiting_for_capacity().next().is_some() {
                 self.delivery.work.push_back(Work::OfferStateCapacity);
             }

@@ -11,6 +11,7 @@ pub(crate) mod gate;
 pub mod links;
 pub(crate) mod port;
 pub(crate) mod relay;
+pub(crate) mod thread_share;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,13 +24,14 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::credentials::keyed_semaphore::KeyedSemaphore;
 use crate::instances::links::{InstanceEvent, InstanceLink, InstanceLinks};
 use crate::instances::relay::Relay;
+use crate::instances::thread_share::ThreadShare;
 
 /// A message to the PubSub actor of a node that comes from an instance.
 pub(crate) enum FromInstance {
     /// From the link of an instance to this node.
     Linked {
         link: Arc<InstanceLink>,
-        event: Box<InstanceEvent>,
+        event: InstanceEvent,
         /// The permits of a message count the bytes that wait in the actor's mailbox: for the link, and for its
         /// credential.
         permits: Option<[OwnedSemaphorePermit; 2]>,
@@ -48,6 +50,7 @@ pub(crate) struct Instances {
     pub(crate) relay: Arc<Relay>,
     /// The bytes that the instances of each credential may still put into the mailbox of the PubSub actor.
     pub(crate) inbound_capacity: KeyedSemaphore<CredentialName>,
+    pub(crate) thread_share: ThreadShare,
 }
 
 impl Instances {
@@ -55,6 +58,7 @@ impl Instances {
         address: Address<FromInstance>,
         listens_on: Option<SocketAddr>,
         relay: Relay,
+        thread_share: ThreadShare,
     ) -> Self {
         Self {
             address,
@@ -62,6 +66,7 @@ impl Instances {
             links: InstanceLinks::default(),
             relay: Arc::new(relay),
             inbound_capacity: KeyedSemaphore::new(),
+            thread_share,
         }
     }
 }

@@ -103,8 +103,8 @@ pub(crate) struct NodeRole {
     leaving: LeavingProcesses,
     /// How many nodes were removed from the cluster when that was last looked at.
     n_removed: usize,
-    /// Whether a [`NodeInput::Gathered`] is in the mailbox.
-    is_gathered_queued: bool,
+    /// When this node last told its leader that callers wait for commits here.
+    awaiting_commits_at: Option<Duration>,
     /// The stall that the handle of the node shows.
     stall: Option<Stall>,
 }
@@ -161,7 +161,7 @@ impl NodeRole {
             answers,
             leaving: LeavingProcesses::default(),
             n_removed: 0,
-            is_gathered_queued: false,
+            awaiting_commits_at: None,
             stall: None,
         }
     }
@@ -173,10 +173,7 @@ impl NodeRole {
                     self.node.parts.observer.synced(written.duration);
                     self.disk.count_written(written);
                 }
-                if matches!(input, NodeInput::Gathered) {
-                    self.is_gathered_queued = false;
-                }
-                self.turn(input);
+                self.take(input);
             }
             ToReplica::Inspect(query) => query(&self.core),
             ToReplica::AskCommitIndex(port) => self.ask_commit_index(port),
@@ -198,7 +195,7 @@ impl NodeRole {
     fn receive_from_instance(&mut self, message: FromInstance) {
         match message {
             FromInstance::Linked { link, event, permits } => {
-                self.pass_gate(|gate, cx| gate.link_event(&link, *event, cx));
+                self.pass_gate(|gate, cx| gate.link_event(&link, event, cx));
                 drop(permits);
             }
             FromInstance::Hosted(link, event) => {
@@ -212,8 +209,9 @@ impl NodeRole {
     fn pass_gate(&mut self, handle: impl FnOnce(&mut Gate, GateContext<'_>)) {
         let Self { gate, core, driver, waiters, leaving, .. } = self;
         handle(gate, GateContext { core, clocks: &driver.clocks, waiters, leaving });
-        while let Some(input) = self.gate.next_input() {
-            self.turn(input);
+        let inputs = self.gate.take_inputs();
+        if !inputs.is_empty() {
+            self.take_all(inputs);
         }
     }
 
@@ -312,6 +310,16 @@ impl Role for NodeRole {
         has_delivered
     }
 
+    fn has_deferred_work(&self) -> bool {
+        self.core.has_delivery_work() || self.core.replica().is_gathering()
+    }
+
+    fn end_turn(&mut self) {
+        if self.core.replica().is_gathering() {
+            self.take(NodeInput::Gathered);
+        }
+    }
+
     fn agree_on_time(&mut self) {
         let replica = self.core.replica();
         let is_only_voter =
@@ -336,10 +344,8 @@ impl Role for NodeRole {
     }
 
     fn after_message(&mut self, now: Duration) {
+        self.ask_for_commit_notices(now);
         let replica = self.core.replica();
-        if replica.is_gathering() && !mem::replace(&mut self.is_gathered_queued, true) {
-            self.node.parts.replica.tell(NodeInput::Gathered);
-        }
         if self.stall.as_ref() != replica.stall() {
             self.stall = replica.stall().cloned();
             self.node.parts.replica.lock_stall().clone_from(&self.stall);

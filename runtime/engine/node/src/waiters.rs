@@ -139,6 +139,11 @@ impl Waiters {
         self.until_written.entry(key).or_default().push((group, port));
     }
 
+    /// Whether any caller waits for an outcome or a map entry.
+    pub(crate) fn has_callers(&self) -> bool {
+        !self.waiting.is_empty() || !self.until_written.is_empty()
+    }
+
     /// Ends the waits for the entries up to this one.
     pub(crate) fn note_applied(&mut self, applied: LogIndex) {
         for (_, port) in self.until_applied.extract_if(.., |(index, _)| *index <= applied) {
@@ -148,7 +153,7 @@ impl Waiters {
 
     /// Ends the waits that these effects have decided. `state` includes the effects.
     pub(crate) fn apply_effects(&mut self, effects: &[Effect], state: &StateMachine) {
-        if self.waiting.is_empty() && self.until_written.is_empty() {
+        if !self.has_callers() {
             return;
         }
         for effect in effects {

@@ -48,6 +48,8 @@ impl DiskTask {
         match self {
             Self::WriteCheckpoint { index, term, consensus, state, local, keep } => {
                 let made = Checkpoint { index, term, consensus, state: state.encode(), local };
+                // Until now, each change of the replica's state has copied the part that it shares with this one.
+                drop(state);
                 reader.reserve_for_checkpoint(made.file_bytes());
                 let written = checkpoint::write_keeping(disk, &made, &keep);
                 if written.is_ok() {

@@ -11,7 +11,7 @@ use tidings_log::{
     ArchiveFile, Block, Checkpoint, Compactor, ErasureFilter, Horizons, LogEntry, Patch, Persisted,
     Repaired, Suspect, WriteJob,
 };
-use tidings_state_machine::StateMachine;
+use tidings_state_machine::CheckpointState;
 use tidings_store::{ExportedPage, RepairStep, UsedTables};
 use tidings_types::effect::{CommandReply, Effect, GroupSnapshot, Refused};
 use tidings_types::id::{NodeId, Token, TopicId};
@@ -99,8 +99,8 @@ pub enum Input {
     /// The driver has passed on the inputs that were waiting when
     /// [`Replica::is_gathering`](crate::Replica::is_gathering) became true.
     Gathered,
-    /// A follower waits for all committed entries, so a leader sends its commit index without a delay.
-    AnnounceCommit,
+    /// Callers at this follower wait for committed entries, so a leader tells it of commits without a delay.
+    FollowerWaits(NodeId),
     /// [`DiskTask::Wipe`] has succeeded.
     WipeTaskDone {
         /// The task that continues it, if work remains.
@@ -203,7 +203,7 @@ pub enum DiskTask {
         /// The membership and the history of the log as of that entry.
         consensus: Vec<u8>,
         /// The state after that entry.
-        state: Box<StateMachine>,
+        state: CheckpointState,
         /// The log's own part.
         local: Vec<u8>,
         /// Older checkpoints that must be kept for new replicas. Pass it to

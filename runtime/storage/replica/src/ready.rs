@@ -118,6 +118,8 @@ pub(crate) struct Consensus {
     n_idle_ticks: usize,
     /// The notice of the commit index, which the followers get unless an entry tells them before.
     commit_notice: Option<CommitNotice>,
+    /// The followers at which callers wait for commits, each with the time until which that counts.
+    waiting_followers: BTreeMap<u64, Duration>,
 }
 
 /// The work that remains to be done after a Ready.
@@ -131,7 +133,15 @@ pub(crate) struct ReadyWork {
 #[derive(Clone, Copy)]
 struct CommitNotice {
     due_at: Duration,
-    is_urgent: bool,
+    urgency: Urgency,
+}
+
+/// The followers that must get a [commit notice](commit_notice) before it is due.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Urgency {
+    None,
+    WaitingFollowers,
+    All,
 }
 
 /// A vote for this replica from a peer that has committed an entry that this log lacks.
@@ -183,6 +193,7 @@ impl Consensus {
             newest_reported: LogEnd::default(),
             n_idle_ticks: 0,
             commit_notice: None,
+            waiting_followers: BTreeMap::new(),
         };
         consensus.start_recovery();
         consensus
@@ -408,6 +419,15 @@ impl Consensus {
     pub(crate) fn applied(&mut self, index: LogIndex) {
         self.raft.mut_store().history.applied(index.get());
         self.raft.advance_apply_to(index.get());
+    }
+
+    /// The last entry that no follower of this replica needs to be sent.
+    pub(crate) fn replicated_to_all(&self) -> LogIndex {
+        let matched = self.raft.raft.prs().iter().map(|(_, progress)| progress.matched).min();
+        match matched {
+            Some(matched) if self.is_leader() => LogIndex::new(matched),
+            _ => self.last_index(),
+        }
     }
 
     pub(crate) fn history(&self) -> &History {

@@ -210,7 +210,7 @@ impl Replica {
             Input::Tick => self.tick(now, out),
             Input::Wake => self.wake(now),
             Input::Gathered => self.proposals.end_gathering(),
-            Input::AnnounceCommit => self.consensus.announce_commit(),
+            Input::FollowerWaits(follower) => self.consensus.follower_waits(follower),
             Input::Message { from, bytes } => {
                 if let Err(corruption) = self.message(from, bytes, now, out) {
                     return self.halt(corruption, out);
@@ -472,6 +472,7 @@ impl Replica {
         self.ticked_at = Some(now.mono);
         self.consensus.tick(out);
         self.reserve_space();
+        self.release_tail();
         if self.is_leader {
             self.majority = self.consensus.majority_health();
             self.consensus.hand_over_from_bad_disk(self.flushes.has_failed());
@@ -490,6 +491,17 @@ impl Replica {
             self.reader.archive().release_kept(self.state().applied());
         }
         self.tick_watch(out);
+    }
+
+    /// Frees the memory of the entries that all followers and all running groups have passed. Only a leader reads for
+    /// them.
+    fn release_tail(&mut self) {
+        let through = self.consensus.replicated_to_all();
+        let subscriptions = self.applier.state().subscriptions();
+        let is_leader = self.is_leader;
+        self.consensus.log_mut().release_tail(through, |events| {
+            is_leader && subscriptions.has_running_reader_before(events.topic, events.end())
+        });
     }
 
     /// Repeats until nothing more can be done without the disk or another replica.
@@ -527,10 +539,9 @@ impl Replica {
             if self.propose_entries(now, out) {
                 continue;
             }
-            if self.proposals.is_busy() || !self.consensus.is_commit_notice_urgent() {
+            if self.proposals.is_busy() || !self.consensus.announce_urgent_commit() {
                 return self.check_invariants();
             }
-            self.consensus.announce_commit();
         }
     }
 

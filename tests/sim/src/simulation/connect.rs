@@ -128,6 +128,9 @@ impl Simulation {
 
     pub(crate) fn link_message(&mut self, at: usize, link: u64, message: Message) {
         let Some(from) = self.peer_of(at, link) else { return };
+        if let Message::Selection { selection, .. } = &message {
+            self.stats.sent_sections += selection.sections.len() as u64;
+        }
         let admission = self.running_mut(at).and_then(|it| it.admissions.get(&from).copied());
         if admission.is_some_and(|it| !self.admits(at, &it)) {
             // No later message may pass either.

@@ -414,6 +414,15 @@ impl Records {
         bytes.put_slice(self.uncompressed().unwrap_or(&self.body));
     }
 
+    /// A copy of the section as it is stored, for a reader that must not learn its producer.
+    pub fn without_producer(&self) -> Bytes {
+        let Self { topic, n_events, flags, crc, .. } = *self;
+        let mut header =
+            encode_header(topic, n_events, ProducerId::NONE, Sequence::new(0), flags, crc);
+        header[CODEC_AT] = if self.is_compressed() { CODEC_LZ4 } else { CODEC_NONE };
+        [header.as_slice(), &self.body].concat().into()
+    }
+
     /// Uncompressed size of the section.
     pub fn n_bytes(&self) -> usize {
         RECORDS_HEADER_BYTES + self.events_bytes()

@@ -8,10 +8,19 @@
 //!
 //! The actor never waits: in a node, the log has its own thread, and other disk work runs on the
 //! blocking pool.
+//!
+//! It works in turns. A turn takes all inputs that are waiting, and only then delivers events, proposes an entry and
+//! sends one frame to each process. So the busier the actor is, the less each event costs.
+//!
+//! ```text
+//!   mailbox:  report  report  written  report │ EndTurn │ report …
+//!             └──── the core takes them ────┘   └ deliver, propose, send
+//! ```
 
 pub mod clocks;
 pub mod driver;
 pub mod links;
+mod outbox;
 
 use std::marker::PhantomData;
 use std::mem;
@@ -22,6 +31,7 @@ use tidings_core::{Input, Leader, member};
 use tidings_link::LinkEvent;
 use tidings_types::limits::TICK;
 use tidings_types::seam::TurnTime;
+use tokio::task::yield_now;
 
 use crate::actors::abort_on_panic::AbortOnPanic;
 use crate::actors::pubsub::driver::Driver;
@@ -31,6 +41,8 @@ use crate::telemetry::metrics::Metrics;
 /// Longest time that delivery runs before other messages are handled. A longer slice increases
 /// delivery throughput; a shorter slice decreases latency while many groups catch up.
 const DELIVERY_SLICE: Duration = Duration::from_micros(200);
+/// The time on messages after which the actor lets the links on its thread read and write.
+const YIELD_AFTER: Duration = Duration::from_micros(500);
 
 /// The state of the PubSub actor in an instance, or in a node.
 ///
@@ -54,6 +66,12 @@ pub trait Role: Send + Sized + 'static {
 
     /// Lets the core deliver some events, and carries out its outputs. Returns whether there were any.
     fn deliver_some(&mut self, now: TurnTime) -> bool;
+
+    /// Whether the core has work that waits for the end of the turn.
+    fn has_deferred_work(&self) -> bool;
+
+    /// Runs at the end of a turn, after delivery.
+    fn end_turn(&mut self) {}
 
     /// Decides again which wall time the process uses.
     fn agree_on_time(&mut self);
@@ -85,34 +103,43 @@ pub trait Role: Send + Sized + 'static {
             }
             ToPubSub::Input(input) => {
                 self.driver().note_input(&input);
-                self.turn(input);
+                self.take(input);
             }
             ToPubSub::WorkerUp { group, worker, inbox } => {
                 self.driver().expect_worker(inbox);
-                self.turn(Input::Member(member::Input::WorkerUp { group, worker }));
+                self.take(Input::Member(member::Input::WorkerUp { group, worker }));
             }
             ToPubSub::Drain(port) => {
                 if self.driver().drain(port) {
-                    self.turn(Input::Member(member::Input::Drain));
+                    self.take(Input::Member(member::Input::Drain));
                 }
             }
-            ToPubSub::Deliver => {
-                self.driver().is_deliver_queued = false;
+            ToPubSub::EndTurn => {
+                self.driver().is_end_queued = false;
                 deliver(self);
+                self.end_turn();
+                self.driver().flush();
             }
         }
     }
 
-    /// Gives the core an input, and delivers the events that become ready.
-    fn turn(&mut self, input: impl Into<Self::Input>) {
+    /// Gives the core an input.
+    fn take(&mut self, input: impl Into<Self::Input>) {
+        self.take_all([input.into()]);
+    }
+
+    /// Gives the core inputs that have arrived together, and sends its replies together.
+    fn take_all(&mut self, inputs: impl IntoIterator<Item = Self::Input>) {
         let wake_at = self.wake_at();
         let driver = self.driver();
         let now = driver.clocks.now();
         if let Some(delay) = now.mono.checked_sub(wake_at) {
             Metrics::observe(&driver.process().metrics().timer_delay_seconds, delay);
         }
-        self.apply(now, input.into());
-        deliver(self);
+        for input in inputs {
+            self.apply(now, input);
+        }
+        self.driver().flush();
     }
 }
 
@@ -121,12 +148,8 @@ fn deliver(role: &mut impl Role) {
     let mut now = role.driver().clocks.now();
     let until = now.mono + DELIVERY_SLICE;
     while role.deliver_some(now) {
-        let driver = role.driver();
-        now = driver.clocks.now();
+        now = role.driver().clocks.now();
         if now.mono >= until {
-            if !mem::replace(&mut driver.is_deliver_queued, true) {
-                driver.process().pubsub().address.tell(ToPubSub::Deliver);
-            }
             return;
         }
     }
@@ -139,6 +162,40 @@ fn compare_clocks(role: &mut impl Role, now: Duration) {
         driver.links.ask_all_for_time(now);
         role.agree_on_time();
     }
+}
+
+/// Handles one message of the actor, and returns the monotonic time after it.
+fn handle_message<R: Role>(role: &mut R, message: R::Msg, myself: &ActorRef<R::Msg>) -> Duration {
+    let _guard = AbortOnPanic { actor: "pubsub" };
+    // This comes first, because the message can bring events, or move the group of a read model back.
+    if let Some(are_behind) = role.driver().take_change_of_read_models() {
+        role.take(Input::Member(member::Input::ReadModels { are_behind }));
+    }
+    role.receive(message);
+    if role.has_deferred_work() && !mem::replace(&mut role.driver().is_end_queued, true) {
+        let queued = role.driver().process().pubsub().address.send(ToPubSub::EndTurn);
+        // An actor that is stopping takes no new messages, but its last reports must still leave.
+        if queued.is_err() {
+            role.receive_common(ToPubSub::EndTurn);
+        }
+    }
+    if role.is_drained() {
+        role.driver().end_drain();
+    }
+    let leader = role.leader();
+    let member_lease_end = role.member_lease_end();
+    role.driver().set_leader(leader);
+    role.driver().set_member_lease_end(member_lease_end);
+    let now = role.driver().process().now();
+    compare_clocks(role, now);
+    role.after_message(now);
+    let mut wake_at = role.wake_at();
+    if role.driver().are_read_models_behind {
+        // No message says that they have caught up.
+        wake_at = wake_at.min(now + TICK);
+    }
+    role.driver().timer.fire_at(wake_at, now, myself, || ToPubSub::Input(Input::Wake).into());
+    now
 }
 
 pub(crate) struct PubSubActor<R>(PhantomData<fn() -> R>);
@@ -177,28 +234,14 @@ impl<R: Role> Actor for PubSubActor<R> {
         message: R::Msg,
         role: &mut R,
     ) -> Result<(), ActorProcessingErr> {
-        let _guard = AbortOnPanic { actor: "pubsub" };
-        // This comes first, because the message can bring events, or move the group of a read model back.
-        if let Some(are_behind) = role.driver().take_change_of_read_models() {
-            role.turn(Input::Member(member::Input::ReadModels { are_behind }));
+        let began = role.driver().process().now();
+        let ended = handle_message(role, message, &myself);
+        let driver = role.driver();
+        driver.unshared_time += ended.saturating_sub(began);
+        if driver.unshared_time >= YIELD_AFTER {
+            driver.unshared_time = Duration::ZERO;
+            yield_now().await;
         }
-        role.receive(message);
-        if role.is_drained() {
-            role.driver().end_drain();
-        }
-        let leader = role.leader();
-        let member_lease_end = role.member_lease_end();
-        role.driver().set_leader(leader);
-        role.driver().set_member_lease_end(member_lease_end);
-        let now = role.driver().process().now();
-        compare_clocks(role, now);
-        role.after_message(now);
-        let mut wake_at = role.wake_at();
-        if role.driver().are_read_models_behind {
-            // No message says that they have caught up.
-            wake_at = wake_at.min(now + TICK);
-        }
-        role.driver().timer.fire_at(wake_at, now, &myself, || ToPubSub::Input(Input::Wake).into());
         Ok(())
     }
 

@@ -109,6 +109,11 @@ impl Role for InstanceRole {
             LinkEvent::Down(node) => self.driver.link_down(node),
             LinkEvent::Message { from, body } => match self.driver.links.decode(from, &body) {
                 Some(PeerMessage::Process(message)) => Input::Message { from, message },
+                Some(PeerMessage::Bundle(messages)) => {
+                    let inputs =
+                        messages.into_iter().map(|message| Input::Message { from, message });
+                    return self.take_all(inputs);
+                }
                 Some(PeerMessage::Reply { id, reply }) => {
                     return self.driver.links.replied(from, id, reply);
                 }
@@ -125,7 +130,7 @@ impl Role for InstanceRole {
                 _ => return,
             },
         };
-        self.turn(input);
+        self.take(input);
     }
 
     fn apply(&mut self, now: TurnTime, input: Input<CommandPort>) {
@@ -142,6 +147,10 @@ impl Role for InstanceRole {
             self.execute_outputs();
         }
         has_delivered
+    }
+
+    fn has_deferred_work(&self) -> bool {
+        self.core.n_member_pieces() > 0
     }
 
     fn agree_on_time(&mut self) {

@@ -1,9 +1,11 @@
 //! Messages between the PubSub actors of two processes. An instance may send only a few of them.
 
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::de::{self, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
 use tidings_core::Message;
 use tidings_types::codec::shared_bytes;
 use tidings_types::id::ProcessId;
@@ -51,6 +53,40 @@ pub enum PeerMessage {
     Repairing { reason: String },
     /// From a node to its instances: why it gets nothing committed, and the way out. It is repeated while that lasts.
     Stall { explanation: String },
+    /// Several [`PeerMessage::Process`] of one turn, in order.
+    Bundle(#[serde(deserialize_with = "bundled_messages")] Vec<Message>),
+    /// From a follower to its leader: callers at the sender wait for committed entries. It is repeated while they do.
+    AwaitingCommits,
+}
+
+/// The most messages in a [`PeerMessage::Bundle`].
+pub const BUNDLE_MESSAGES_MAX: usize = 64;
+
+/// Rejects a long bundle before it is allocated, because a message of four bytes takes a hundred in memory.
+fn bundled_messages<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Message>, D::Error> {
+    struct BundleVisitor;
+
+    impl<'de> Visitor<'de> for BundleVisitor {
+        type Value = Vec<Message>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            write!(f, "at most {BUNDLE_MESSAGES_MAX} messages")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Vec<Message>, A::Error> {
+            let n_messages = seq.size_hint().expect("bincode knows the length of a sequence");
+            if n_messages > BUNDLE_MESSAGES_MAX {
+                return Err(de::Error::invalid_length(n_messages, &self));
+            }
+            let mut messages = Vec::with_capacity(n_messages);
+            while let Some(message) = seq.next_element()? {
+                messages.push(message);
+            }
+            Ok(messages)
+        }
+    }
+
+    deserializer.deserialize_seq(BundleVisitor)
 }
 
 /// Identifies a link that a node relays for an instance. Events of an earlier link are dropped.
@@ -109,6 +145,15 @@ mod tests {
     use tidings_types::codec::{decode, encode};
 
     use super::*;
+
+    #[test]
+    fn a_bundle_has_a_limited_number_of_messages() {
+        let bundle = |n_messages| PeerMessage::Bundle(vec![Message::IsLeader; n_messages]);
+        let longest = bundle(BUNDLE_MESSAGES_MAX);
+        assert_eq!(decode(&encode(&longest)), Ok(longest));
+        let error = decode::<PeerMessage>(&encode(&bundle(BUNDLE_MESSAGES_MAX + 1))).unwrap_err();
+        assert!(error.to_string().contains("at most 64 messages"), "{error}");
+    }
 
     /// Nodes of different versions must understand each other.
     #[test]

@@ -36,8 +36,8 @@ pub enum ToPubSub {
     WorkerUp { group: GroupId, worker: WorkerId, inbox: Arc<WorkerInbox> },
     /// Stops delivery. The reply is sent once no event is in flight and every outcome is committed.
     Drain(RpcReplyPort<()>),
-    /// Continues delivery that used up its time slice.
-    Deliver,
+    /// The actor sends this to itself, and so knows that it has taken all inputs that were waiting.
+    EndTurn,
 }
 
 impl ractor::Message for ToPubSub {}

@@ -9,6 +9,8 @@ use crate::message::{CommandFailure, Message};
 use crate::output::{Note, Output};
 use crate::process::leader::{ClusterView, Leader};
 use crate::process::{Process, Work};
+use crate::selection::HeldSections;
+use crate::session::{SessionId, ToMember};
 
 impl<R> Process<R> {
     /// Takes what the replica of this node knows about the cluster now.
@@ -99,6 +101,7 @@ impl<R> Process<R> {
         self.search.lost(now.mono);
         self.producer.set_has_leader(now.mono, false);
         self.member.end_session();
+        self.sections = HeldSections::default();
         for (token, requester) in self.requests.take_all() {
             self.reply_to(now, token, requester, Err(CommandFailure::Unknown), out);
         }
@@ -124,11 +127,32 @@ impl<R> Process<R> {
                 self.pass_to_member(now, session, message, out);
                 self.flush_member(out);
             }
-            Message::ToMember { session, message } => match message.check() {
-                Ok(()) => self.work.push_back(Work::FromLeader(session, message)),
-                Err(reason) => out.push(Output::CloseLink { peer: leader, reason }),
-            },
+            Message::ToMember { session, message } => {
+                self.queue_for_member(leader, session, message, out);
+            }
+            Message::Selection { session, selection } => {
+                match self.sections.expand(session, *selection) {
+                    Ok(message) => self.queue_for_member(leader, session, message, out),
+                    Err(reason) => out.push(Output::CloseLink { peer: leader, reason }),
+                }
+            }
+            Message::ReleaseSections { session, sections } => {
+                self.sections.release(session, &sections);
+            }
             _ => {}
+        }
+    }
+
+    fn queue_for_member(
+        &mut self,
+        leader: NodeId,
+        session: SessionId,
+        message: ToMember,
+        out: &mut Vec<Output<R>>,
+    ) {
+        match message.check() {
+            Ok(()) => self.work.push_back(Work::FromLeader(session, message)),
+            Err(reason) => out.push(Output::CloseLink { peer: leader, reason }),
         }
     }
 

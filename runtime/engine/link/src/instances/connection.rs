@@ -19,6 +19,7 @@ use tidings_types::limits::{FRAME_BYTES_MAX, LINK_PING_INTERVAL, LINK_UNCONFIRME
 use tidings_types::version::ClusterVersion;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
+use tokio::task::coop::consume_budget;
 use tokio::time::timeout;
 
 use crate::body::Body;
@@ -231,6 +232,8 @@ async fn read_frames<F: Future<Output = ()>>(
     mut receive: impl FnMut(Bytes) -> F,
 ) -> End {
     loop {
+        // One read from the socket can bring thousands of frames, and the link may share its thread with an actor.
+        consume_budget().await;
         match read_frame(&mut reader, silent_max).await {
             Ok((KEEP_ALIVE, _)) => {}
             Ok((MESSAGE, body)) => receive(body).await,

@@ -97,6 +97,8 @@ pub(super) struct World {
     pub(super) late: Vec<Proposal>,
     /// Replies take time, so other messages come between an applied entry and its reply.
     pub(super) replies_are_slow: bool,
+    /// The dispatcher often takes further inputs before it advances, as in a busy node.
+    pub(super) defers_advances: bool,
     /// Applied proposals without a reply.
     replies: VecDeque<Token>,
     pub(super) reads: VecDeque<EventRead>,
@@ -189,6 +191,7 @@ impl World {
             proposals: VecDeque::new(),
             late: Vec::new(),
             replies_are_slow: false,
+            defers_advances: false,
             replies: VecDeque::new(),
             reads: VecDeque::new(),
             store_reads: VecDeque::new(),
@@ -380,7 +383,12 @@ impl World {
     pub(super) fn turn<T>(&mut self, call: impl FnOnce(&mut Dispatcher, Clocks) -> T) -> T {
         let now = self.clocks();
         let result = call(&mut self.dispatcher, now);
-        self.wake_at_ms = self.dispatcher.wake_at_ms();
+        if self.defers_advances && self.chance(30) {
+            self.wake_at_ms = Some(self.now_ms + 1);
+        } else {
+            self.dispatcher.advance(now);
+            self.wake_at_ms = self.dispatcher.wake_at_ms();
+        }
         assert!(self.wake_at_ms.is_none_or(|at_ms| self.now_ms < at_ms), "a wake in the past");
         let Outbox {
             messages,
@@ -767,13 +775,13 @@ impl World {
 
     pub(super) fn wake(&mut self) {
         if self.wake_at_ms.is_some_and(|at_ms| at_ms <= self.now_ms) {
-            self.turn(Dispatcher::wake);
+            self.turn(Dispatcher::advance);
         }
     }
 
     /// Wakes the dispatcher too early. Returns when it wants to be woken next.
     pub(super) fn wake_early(&mut self) -> Option<u64> {
-        self.turn(Dispatcher::wake);
+        self.turn(Dispatcher::advance);
         self.wake_at_ms
     }
 

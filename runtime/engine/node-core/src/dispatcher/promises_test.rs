@@ -134,6 +134,7 @@ fn run(seed: u64, n_steps: usize, faults: Faults) -> World {
     let _seed = Seed(seed);
     let mut world = World::new(seed, N_WORKERS);
     world.replies_are_slow = true;
+    world.defers_advances = true;
     shrink_pools(&mut world, seed);
     world.lead();
     for _ in 0..n_steps {

@@ -10,11 +10,12 @@ use tidings_log::TailRead;
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, NodeId, ProcessId};
 use tidings_types::layout::command::Command;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::seam::{TurnTime, millis};
 
 use crate::dispatcher::{Clocks, Dispatcher};
 use crate::output::{NodeNote, NodeOutput};
+use crate::process::sent_sections::SentSections;
 use crate::process::{NodeProcess, PIECE_MAX, Work};
 use crate::task::{ReadResult, Task};
 
@@ -68,12 +69,20 @@ impl<R> NodeProcess<R> {
                 self.delivery.n_member_turns -= 1;
                 self.call_process(now, out, |process, out| process.run_member(now, out));
             }
+            Work::Advance => {
+                self.delivery.is_advance_queued = false;
+                self.advance_dispatcher(now);
+            }
             Work::Wake => {
                 self.delivery.dispatcher.set_removed_nodes(self.replica.removed());
-                self.dispatch(now, Dispatcher::wake);
+                self.advance_dispatcher(now);
                 self.remove_silent_members(now);
                 self.call_process(now, out, |process, out| process.wake_member(now, out));
             }
+        }
+        // More events would save nothing by waiting, and would make the next piece too long.
+        if self.delivery.n_unadvanced_events >= PIECE_MAX {
+            self.advance_dispatcher(now);
         }
         self.exchange_delivery_messages(now, out);
         self.exchange_messages(now, out);
@@ -121,6 +130,7 @@ impl<R> NodeProcess<R> {
             };
             end += 1;
         }
+        self.delivery.n_unadvanced_events += n_pairs;
         let piece = effects.get(first..end).unwrap_or_default();
         self.dispatch(now, |dispatcher, now| dispatcher.apply_effects(now, piece));
         // After the dispatcher, so that a removed member learns of its removal before its pings get
@@ -133,15 +143,39 @@ impl<R> NodeProcess<R> {
         }
     }
 
-    /// Calls the dispatcher with its clocks, takes its proposals, and notes when it must be woken.
+    /// Gives the dispatcher an input. It acts on that input after the work that is already waiting.
     pub(super) fn dispatch<T>(
         &mut self,
         now: TurnTime,
         call: impl FnOnce(&mut Dispatcher, Clocks) -> T,
     ) -> T {
-        let cluster_ms = self.replica.cluster_ms(now);
-        let clocks = Clocks { cluster_ms, mono_ms: millis(now.mono), wall_ms: now.wall_ms };
+        let clocks = self.clocks(now);
         let result = call(&mut self.delivery.dispatcher, clocks);
+        self.take_proposals();
+        if self.leads() && !mem::replace(&mut self.delivery.is_advance_queued, true) {
+            self.delivery.work.push_back(Work::Advance);
+        }
+        result
+    }
+
+    /// Lets the dispatcher act on its inputs so far, and notes when it must be woken.
+    fn advance_dispatcher(&mut self, now: TurnTime) {
+        let clocks = self.clocks(now);
+        self.delivery.n_unadvanced_events = 0;
+        self.delivery.dispatcher.advance(clocks);
+        self.take_proposals();
+        if let Some(at_ms) = self.delivery.dispatcher.wake_at_ms() {
+            let delay = Duration::from_millis(at_ms.saturating_sub(clocks.cluster_ms));
+            self.process.wake_before(now.mono + delay);
+        }
+    }
+
+    pub(super) fn clocks(&self, now: TurnTime) -> Clocks {
+        let cluster_ms = self.replica.cluster_ms(now);
+        Clocks { cluster_ms, mono_ms: millis(now.mono), wall_ms: now.wall_ms }
+    }
+
+    fn take_proposals(&mut self) {
         self.proposals.append(&mut self.delivery.dispatcher.outbox().proposals);
         let events = mem::take(&mut self.delivery.dispatcher.outbox().retracted_crashes);
         if !events.is_empty() {
@@ -150,11 +184,6 @@ impl<R> NodeProcess<R> {
         for command in mem::take(&mut self.delivery.dispatcher.outbox().ended_claims) {
             self.propose_command(command);
         }
-        if let Some(at_ms) = self.delivery.dispatcher.wake_at_ms() {
-            self.process
-                .wake_before(now.mono + Duration::from_millis(at_ms.saturating_sub(cluster_ms)));
-        }
-        result
     }
 
     /// Repeats until the member and the dispatcher have no more messages for each other, and then
@@ -169,7 +198,11 @@ impl<R> NodeProcess<R> {
         {
             if to == self.node() || self.connected_peers.is_connected(to) {
                 self.mark_steps(&mut message);
-                self.send(now, to, Message::ToMember { session, message }, out);
+                let message = self.refer_to_sections(now, to, session, message);
+                self.send(now, to, message, out);
+                if let Some(message) = self.delivery.sent_sections.release_excess(to) {
+                    self.send(now, to, message, out);
+                }
             }
         }
         let notices = self.delivery.dispatcher.outbox().notices.drain(..);
@@ -180,6 +213,40 @@ impl<R> NodeProcess<R> {
         self.start_reads(out);
     }
 
+    /// Turns a large batch for another process into a selection from the log's compressed sections, if that saves
+    /// bytes.
+    fn refer_to_sections(
+        &mut self,
+        now: TurnTime,
+        to: NodeId,
+        session: SessionId,
+        message: ToMember,
+    ) -> Message {
+        let is_worthwhile = match &message {
+            ToMember::Deliver { group, deliveries, .. } => {
+                let n_members = self.delivery.dispatcher.n_members(*group);
+                SentSections::is_worthwhile(deliveries.len(), n_members) && !self.is_local(to)
+            }
+            _ => false,
+        };
+        if !is_worthwhile {
+            return Message::ToMember { session, message };
+        }
+        let reader = &self.delivery.reader;
+        let read = |event: TopicOffset| match reader.read_tail(event.topic, event.offset, 0) {
+            TailRead::Hit(blocks) => blocks.into_iter().next(),
+            TailRead::End | TailRead::Miss => None,
+        };
+        self.delivery.sent_sections.select(now.mono, to, session, message, read)
+    }
+
+    /// Tells members to drop the sections that no recent batch has used.
+    pub(super) fn release_sections(&mut self, now: TurnTime, out: &mut Vec<NodeOutput<R>>) {
+        for (to, message) in self.delivery.sent_sections.release_unused(now.mono) {
+            self.send(now, to, message, out);
+        }
+    }
+
     pub(super) fn pass_to_dispatcher(
         &mut self,
         now: TurnTime,
@@ -188,6 +255,9 @@ impl<R> NodeProcess<R> {
         mut message: ToLeader,
         out: &mut Vec<NodeOutput<R>>,
     ) {
+        if let ToLeader::Report { report, .. } = &message {
+            self.delivery.n_unadvanced_events += report.outcomes.len();
+        }
         self.check_successes(now, &mut message);
         let missed = self.missed_interruptions(&message);
         match self.dispatch(now, |it, now| it.member_message(now, member, session, message)) {

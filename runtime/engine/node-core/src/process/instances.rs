@@ -158,6 +158,11 @@ impl<R> NodeProcess<R> {
         }
     }
 
+    /// Whether a member runs in this process, so that its messages cross no network.
+    pub(super) fn is_local(&self, member: NodeId) -> bool {
+        self.host_of(member).map_or(member, |host| host.node) == self.node()
+    }
+
     fn host_of(&self, instance: NodeId) -> Option<ProcessId> {
         let host = self.replica.state().instance(instance)?.host?;
         Some(ProcessId { node: host.node, incarnation: host.incarnation })

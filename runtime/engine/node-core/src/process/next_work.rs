@@ -6,7 +6,6 @@ use tidings_types::id::GroupId;
 use tidings_types::offset::TopicOffset;
 use tidings_types::seam::{TurnTime, millis};
 
-use crate::dispatcher::Clocks;
 use crate::process::NodeProcess;
 
 /// The next work of a process, unless a request brings other work.
@@ -32,8 +31,7 @@ impl<R> NodeProcess<R> {
         let cx = self.delivery.job_context(now, replica);
         let of_log = if is_busy { Some(0) } else { self.jobs.next_work(&cx).map(millis) };
 
-        let cluster_ms = replica.cluster_ms(now);
-        let clocks = Clocks { cluster_ms, mono_ms: millis(now.mono), wall_ms: now.wall_ms };
+        let clocks = self.clocks(now);
         let of_groups =
             self.delivery.dispatcher.idle_ms(clocks).map(|(group, ms)| (Some(group), ms));
         let (group, ms) = of_groups.chain(of_log.map(|ms| (None, ms))).min_by_key(|&(_, ms)| ms)?;

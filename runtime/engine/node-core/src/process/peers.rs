@@ -72,6 +72,7 @@ impl<R> NodeProcess<R> {
     /// Ends the connection of a process that has used this node as its leader.
     pub(super) fn forget_peer(&mut self, peer: NodeId) {
         self.requests.forget_peer(peer);
+        self.delivery.sent_sections.forget(peer);
         self.cluster.joining.remove(&peer);
         if let Some(session) = self.connected_peers.disconnect(peer) {
             self.delivery.work.push_back(Work::MemberDisconnected(peer, session));

@@ -16,6 +16,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_core::declaration::{Batching, Declaration};
 use tidings_core::producer::OpenBatches;
 use tidings_core::worker_batches::{BatchId, BatchReport, DeliveryResult, Outcome};
 use tidings_core::{CommandFailure, Input, Leader, Message, Note, Output, Parts, member};
@@ -23,6 +24,7 @@ use tidings_log::{Identity, LogOptions, MemoryDisk, OpenedLog, Writer};
 use tidings_replica::{RecoveredLog, Replica, ReplicaOptions};
 use tidings_types::effect::CommandReply;
 use tidings_types::event::NewEvent;
+use tidings_types::filter::EventFilter;
 use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, Token, TopicId, WorkerId};
 use tidings_types::layout::command::{Command, GroupStart};
 use tidings_types::layout::entry::CommitMark;
@@ -243,6 +245,24 @@ fn large_entry_is_delivered_in_pieces() {
     }
     assert!(n_pieces >= 4, "{n_pieces} pieces");
     assert!(!node.delivered().is_empty());
+}
+
+/// Each batch costs messages and wake-ups, so events that arrive in one turn must share one.
+#[test]
+fn entries_of_one_turn_are_delivered_in_one_batch() {
+    let mut node = Node::lone();
+    let group = node.create_group();
+    let batching = Batching { size: 10, wait: Duration::ZERO };
+    let batched = [EventFilter::of_type("t.v1")].into_iter().collect();
+    let declaration = Box::new(Declaration { batching, batched, ..Declaration::default() });
+    node.turn(Input::JoinGroup { group, declaration, reply: 2 });
+    node.turn(Input::Member(member::Input::WorkerUp { group, worker: WORKER }));
+    while node.deliver() {}
+    for _ in 0..3 {
+        node.publish(1);
+    }
+    while node.deliver() {}
+    assert!(matches!(node.delivered()[..], [(_, 3)]));
 }
 
 /// A worker that has crashed and restarted must get nothing that was meant for its earlier start.

@@ -1,6 +1,6 @@
 //! The instances that are linked to this node: which of their messages get in, and when their links end.
 
-use std::collections::VecDeque;
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ pub(crate) struct Gate {
     storage: Arc<Storage>,
     bridges: Arc<Bridges>,
     quotas: Quotas,
-    inputs: VecDeque<NodeInput<CommandPort>>,
+    inputs: Vec<NodeInput<CommandPort>>,
     /// When the links are checked again.
     check_at: Duration,
 }
@@ -84,14 +84,14 @@ impl Gate {
             storage,
             bridges,
             quotas,
-            inputs: VecDeque::new(),
+            inputs: Vec::new(),
             check_at: Duration::ZERO,
         }
     }
 
-    /// Takes the next input for the core.
-    pub(crate) fn next_input(&mut self) -> Option<NodeInput<CommandPort>> {
-        self.inputs.pop_front()
+    /// Takes the inputs for the core, in order.
+    pub(crate) fn take_inputs(&mut self) -> Vec<NodeInput<CommandPort>> {
+        mem::take(&mut self.inputs)
     }
 
     pub(crate) fn link_event(
@@ -110,19 +110,23 @@ impl Gate {
                 }
                 if let Some(replaced) = links.insert(link) {
                     replaced.sender.close("the instance has connected again");
-                    self.inputs.push_back(Input::LinkDown(instance).into());
+                    self.inputs.push(Input::LinkDown(instance).into());
                 }
                 debug!(%instance, address = link.address, "instance connected");
                 let input = Input::LinkUp { peer: instance, version: ClusterVersion::FIRST };
-                self.inputs.push_back(input.into());
+                self.inputs.push(input.into());
             }
             _ if !links.is_up(link) => {}
             InstanceEvent::Message(message) => match check() {
-                Ok(()) => self.message(instance, message, cx),
+                Ok(()) => self.message(instance, *message, cx),
                 Err(reason) => link.sender.close(reason),
             },
-            InstanceEvent::Screened(message) => match check() {
-                Ok(()) => self.inputs.push_back(NodeInput::Screened { from: instance, message }),
+            InstanceEvent::Screened(messages) => match check() {
+                Ok(()) => {
+                    for message in messages {
+                        self.inputs.push(NodeInput::Screened { from: instance, message });
+                    }
+                }
                 Err(reason) => link.sender.close(reason),
             },
             InstanceEvent::Down(end) => {
@@ -141,7 +145,7 @@ impl Gate {
                 } else {
                     Input::LinkDown(instance)
                 };
-                self.inputs.push_back(input.into());
+                self.inputs.push(input.into());
             }
         }
     }
@@ -166,7 +170,7 @@ impl Gate {
                 (Arc::new(link), InstanceEvent::Up)
             }
             (RelayedEvent::Message(body), Some(link)) => match decode_shared(&body) {
-                Ok(message) => (link, InstanceEvent::Message(message)),
+                Ok(message) => (link, InstanceEvent::Message(Box::new(message))),
                 Err(error) => return self.transport.close_invalid(instance, &error.to_string()),
             },
             // Only the host can tell whether the client has crashed.
@@ -206,7 +210,12 @@ impl Gate {
     fn message(&mut self, from: NodeId, message: PeerMessage, cx: GateContext<'_>) {
         match message {
             PeerMessage::Process(message) => {
-                self.inputs.push_back(Input::Message { from, message }.into())
+                self.inputs.push(Input::Message { from, message }.into())
+            }
+            PeerMessage::Bundle(messages) => {
+                for message in messages {
+                    self.inputs.push(Input::Message { from, message }.into());
+                }
             }
             PeerMessage::ShuttingDown { is_drained } => cx.leaving.set_drained(from, is_drained),
             PeerMessage::AskTime { asked } => {
@@ -364,6 +373,19 @@ impl Gate {
             return self.transport.decline(to, id);
         }
         let may_be_foreign = state.cell().is_some() && !is_self_checking;
+        let final_result = move |Found { applied, result }| {
+            let is_current = commit.is_some_and(|commit| applied >= commit);
+            (is_current || (is_self_checking && result.is_ok())).then_some(result)
+        };
+        let reply_from_memory = || {
+            let result = final_result(lookup.read_in_memory(&self.storage.store)?)?;
+            Some(StoreQuery::encode_reply(&result))
+        };
+        if !may_be_foreign
+            && let Some(reply) = self.instances.thread_share.try_run(reply_from_memory).flatten()
+        {
+            return self.transport.reply(to, id, reply);
+        }
         let cluster = Arc::clone(self.process.cluster());
         let storage = Arc::clone(&self.storage);
         let instances = Arc::clone(&self.instances);
@@ -372,11 +394,8 @@ impl Gate {
             let result = if may_be_foreign {
                 Some(cluster.read_store(Arc::unwrap_or_clone(lookup.query)).await)
             } else {
-                match lookup.read(&storage).await {
-                    Ok(Found { applied, result }) => {
-                        let is_current = commit.is_some_and(|commit| applied >= commit);
-                        (is_current || (is_self_checking && result.is_ok())).then_some(result)
-                    }
+                match lookup.read_on_pool(&storage).await {
+                    Ok(found) => final_result(found),
                     Err(error) => Some(Err(error)),
                 }
             };

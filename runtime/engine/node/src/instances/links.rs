@@ -89,9 +89,9 @@ impl InstanceLink {
 #[derive(Debug)]
 pub(crate) enum InstanceEvent {
     Up,
-    Message(PeerMessage),
-    /// A message for the core.
-    Screened(Screened),
+    Message(Box<PeerMessage>),
+    /// Messages for the core.
+    Screened(Vec<Screened>),
     Down(End),
 }
 
@@ -99,8 +99,11 @@ impl InstanceEvent {
     /// Screens a message on the calling thread, so that the PubSub actor need not visit its events.
     pub(crate) fn received(message: PeerMessage) -> Self {
         match message {
-            PeerMessage::Process(message) => Self::Screened(Screened::new(message)),
-            message => Self::Message(message),
+            PeerMessage::Process(message) => Self::Screened(vec![Screened::new(message)]),
+            PeerMessage::Bundle(messages) => {
+                Self::Screened(messages.into_iter().map(Screened::new).collect())
+            }
+            message => Self::Message(Box::new(message)),
         }
     }
 }

@@ -1,7 +1,8 @@
 //! The port on which a node admits instances.
 //!
-//! Sockets, TLS, decoding and screening run on the core runtime, so a flood from an instance delays no heartbeat of
-//! Raft. The messages then go to the [gate](super::gate).
+//! Handshakes run on the core runtime. The link of an admitted instance runs on the PubSub thread
+//! [within a share](super::thread_share), so a flood from an instance delays no heartbeat of Raft. Its messages are
+//! decoded and screened, and then go to the [gate](super::gate).
 //!
 //! Each link, and each credential, can have only a few megabytes in the mailbox of the PubSub actor.
 
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_actors::error::CommandError;
+use tidings_actors::messages::peer_message::{BUNDLE_MESSAGES_MAX, PeerMessage};
 use tidings_actors::process::ProcessHandle;
 use tidings_link::bind_socket;
 use tidings_link::instances::{
@@ -27,7 +29,8 @@ use tidings_types::layout::command::Command;
 use tidings_types::limits::{
     CALL_TIMEOUT, CREDENTIAL_INBOUND_BYTES_MAX, INSTANCE_INBOUND_BYTES_MAX, LINK_SILENT_MAX,
 };
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
@@ -45,6 +48,13 @@ const BACKLOG: u32 = 1_024;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The fewest bytes that a message counts as, so that at most 256 messages of one instance wait for the actor.
 const MESSAGE_BYTES_MIN: usize = INSTANCE_INBOUND_BYTES_MAX / 256;
+/// The largest frame that is screened in the task of its link. Screening decompresses and visits all events.
+const INLINE_FRAME_BYTES_MAX: usize = 16 << 10;
+
+const _: () = assert!(
+    BUNDLE_MESSAGES_MAX * MESSAGE_BYTES_MIN <= INSTANCE_INBOUND_BYTES_MAX,
+    "a bundle must get its permits"
+);
 
 /// The parts of a node that admit instances.
 #[derive(Clone)]
@@ -84,7 +94,10 @@ pub(crate) async fn accept(listener: TcpListener, port: Port) {
         let port = port.clone();
         let log_limit = Arc::clone(&log_limit);
         let handshake = async move {
-            let admitting = async { admit(&port, acceptor.accept(stream, address).await?).await };
+            let admitting = async {
+                let stream = move_to(stream, port.process.pubsub_runtime())?;
+                admit(&port, acceptor.accept(stream, address).await?).await
+            };
             match timeout(CALL_TIMEOUT, admitting).await {
                 Ok(Ok(())) => {}
                 // Probes of load balancers end like this, and so do instances that have a link already.
@@ -101,6 +114,13 @@ pub(crate) async fn accept(listener: TcpListener, port: Port) {
     }
 }
 
+/// Lets another runtime watch a socket, so that its tasks are woken without a second thread.
+fn move_to(stream: TcpStream, runtime: &Handle) -> std::io::Result<TcpStream> {
+    let stream = stream.into_std()?;
+    let _entered = runtime.enter();
+    TcpStream::from_std(stream)
+}
+
 /// Decides on the instance at the other side of a connection, and starts the task of its link.
 pub(crate) async fn admit(port: &Port, mut connection: Connection) -> Result<(), HandshakeError> {
     let greeting = Greeting { cluster: port.process.profile().cluster, node: port.process.id() };
@@ -111,7 +131,9 @@ pub(crate) async fn admit(port: &Port, mut connection: Connection) -> Result<(),
     applicant.answer(&mut connection, answer).await?;
     let (admission, verifier) = decision?;
     let capacity = port.instances.inbound_capacity.of(credential, CREDENTIAL_INBOUND_BYTES_MAX);
-    port.process.core().spawn(run_link(port.clone(), connection, admission, verifier, capacity));
+    let link = run_link(port.clone(), connection, admission, verifier, capacity);
+    let instances = Arc::clone(&port.instances);
+    port.process.pubsub_runtime().spawn(async move { instances.thread_share.run(link).await });
     Ok(())
 }
 
@@ -184,7 +206,6 @@ async fn run_link(
     let sender = LinkSender::Socket(sender);
     let link = Arc::new(InstanceLink { instance, incarnation, verifier, address, sender });
     let report = |event: InstanceEvent, permits| {
-        let event = Box::new(event);
         let message = FromInstance::Linked { link: Arc::clone(&link), event, permits };
         if port.instances.address.send(message).is_err() {
             link.sender.close("the node is stopping");
@@ -194,18 +215,31 @@ async fn run_link(
     let receive = |body: Bytes| {
         let capacities = [&capacity, &credential_capacity].map(Arc::clone);
         let link = &link;
+        let core = port.process.core();
         async move {
-            let n_bytes =
-                u32::try_from(body.len().max(MESSAGE_BYTES_MIN)).expect("frames are limited");
+            let message = match decode_shared(&body) {
+                Ok(message) => message,
+                Err(error) => {
+                    let reason = format!("invalid message from the instance: {error}");
+                    return link.sender.close(&reason);
+                }
+            };
+            let n_messages = match &message {
+                PeerMessage::Bundle(messages) => messages.len().max(1),
+                _ => 1,
+            };
+            let n_bytes = body.len().max(n_messages * MESSAGE_BYTES_MIN);
+            let n_bytes = u32::try_from(n_bytes).expect("frames are limited");
             let [of_link, of_credential] =
                 capacities.map(|capacity| capacity.acquire_many_owned(n_bytes));
             let permits = [of_link.await, of_credential.await]
                 .map(|it| it.expect("the semaphores are never closed"));
-            match decode_shared(&body) {
-                Ok(message) => report(InstanceEvent::received(message), Some(permits)),
-                Err(error) => {
-                    link.sender.close(&format!("invalid message from the instance: {error}"))
-                }
+            if body.len() <= INLINE_FRAME_BYTES_MAX {
+                return report(InstanceEvent::received(message), Some(permits));
+            }
+            match core.spawn(async { InstanceEvent::received(message) }).await {
+                Ok(event) => report(event, Some(permits)),
+                Err(error) => link.sender.close(&format!("cannot check a message: {error}")),
             }
         }
     };

@@ -38,6 +38,8 @@ use crate::handle::cancel::LARGE_SEARCHES_MAX;
 use crate::handle::parts::ServerParts;
 use crate::instances::Instances;
 use crate::instances::relay::Relay;
+use crate::instances::thread_share::ThreadShare;
+use crate::machine::pool_sizes::{PoolSizes, n_cores};
 use crate::metrics::NodeMetrics;
 use crate::observer::Observer;
 use crate::peers::{Peers, ToPeers};
@@ -156,6 +158,8 @@ fn server_parts(
         carrier.is_some(),
     );
     let relay = Relay::new(id, carrier.clone());
+    let percent = PoolSizes::of_node(n_cores()).instances_percent;
+    let thread_share = ThreadShare::new(percent, storage.core.clone());
     ServerParts {
         pubsub: builder.pubsub.clone(),
         catalog: Arc::clone(&builder.catalog),
@@ -163,7 +167,12 @@ fn server_parts(
         replica: Arc::new(replica),
         storage: Arc::new(storage),
         peers: Arc::new(Peers::new(Address::of(actor), carrier, builder.clock())),
-        instances: Arc::new(Instances::new(Address::of(actor), instances_address, relay)),
+        instances: Arc::new(Instances::new(
+            Address::of(actor),
+            instances_address,
+            relay,
+            thread_share,
+        )),
         bridges: Arc::new(bridges),
         cell: CellParts::default(),
         credentials: CredentialTable::default(),

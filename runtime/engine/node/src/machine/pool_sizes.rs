@@ -20,17 +20,24 @@ pub(crate) struct PoolSizes {
     pub(crate) blocking_threads_max: usize,
     /// The threads for [turns](crate::credentials::turns). They are started when they are needed.
     pub(crate) turns_max: usize,
+    /// Whether the links to other nodes have a thread of their own. Otherwise they run on the PubSub thread.
+    pub(crate) has_links_thread: bool,
+    /// The [share](crate::instances::thread_share) of the PubSub thread that work for instances may take.
+    pub(crate) instances_percent: u32,
 }
 
 impl PoolSizes {
     /// The sizes for a node. A node leaves two cores to its PubSub thread and its links.
     pub(crate) fn of_node(n_cores: usize) -> Self {
-        // On two cores, a second worker would compete with the PubSub thread, and each request would wake it up.
-        let n_core_threads = if n_cores <= 2 { 1 } else { (n_cores - 2).clamp(2, 16) };
+        // On two cores, further threads would only compete with the PubSub thread, and cost wake-ups.
+        let has_few_cores = n_cores <= 2;
+        let n_core_threads = if has_few_cores { 1 } else { (n_cores - 2).clamp(2, 16) };
         Self {
             n_core_threads,
             blocking_threads_max: (2 * n_cores).clamp(16, 64),
             turns_max: (n_cores / 2).clamp(4, 16),
+            has_links_thread: !has_few_cores,
+            instances_percent: if has_few_cores { 60 } else { 10 },
         }
     }
 }

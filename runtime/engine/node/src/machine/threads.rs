@@ -19,11 +19,11 @@ pub(crate) struct NodeThreads {
 }
 
 impl NodeThreads {
-    /// Starts the threads. With one core, a thread for the links would only cost wake-ups.
+    /// Starts the threads.
     pub(crate) fn start(has_peers: bool) -> io::Result<Self> {
-        let needs_thread = has_peers && n_cores() > 1;
-        let links = needs_thread.then(|| SingleThread::start("tidings-links")).transpose()?;
         let sizes = PoolSizes::of_node(n_cores());
+        let needs_thread = has_peers && sizes.has_links_thread;
+        let links = needs_thread.then(|| SingleThread::start("tidings-links")).transpose()?;
         let own =
             Threads::start(sizes.n_core_threads, sizes.blocking_threads_max + sizes.turns_max)?;
         Ok(Self { own, links })

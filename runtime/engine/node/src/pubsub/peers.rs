@@ -1,6 +1,7 @@
 //! Routes the news from the links to other nodes.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use ractor::RpcReplyPort;
 use tidings_actors::actors::pubsub::Role;
@@ -14,6 +15,7 @@ use tidings_log::corruption_marker::mark;
 use tidings_node_core::NodeInput;
 use tidings_types::id::NodeId;
 use tidings_types::layout::acks::cut_message;
+use tidings_types::limits::FOLLOWER_WAITS_FOR;
 use tracing::error;
 
 use crate::peers::ToPeers;
@@ -39,7 +41,7 @@ impl NodeRole {
         self.node.parts.peers.lock_halted().remove(&peer);
         self.node.note_incident(IncidentKind::NodeReachable, None, format!("{peer} is reachable"));
         let input = self.driver.link_up(peer);
-        self.turn(input);
+        self.take(input);
         self.disconnect_removed_nodes();
     }
 
@@ -56,17 +58,21 @@ impl NodeRole {
         for link in self.node.parts.instances.links.relayed_by(peer) {
             self.pass_gate(|gate, cx| gate.relayed_event(peer, link, RelayedEvent::Close, cx));
         }
-        self.turn(input);
+        self.take(input);
         self.disconnect_removed_nodes();
     }
 
     pub(super) fn peer_message(&mut self, from: NodeId, message: PeerMessage) {
         let relay = &self.node.parts.instances.relay;
         match message {
-            PeerMessage::Process(message) => self.turn(Input::Message { from, message }),
+            PeerMessage::Process(message) => self.take(Input::Message { from, message }),
+            PeerMessage::Bundle(messages) => self.take_all(
+                messages.into_iter().map(|message| Input::Message { from, message }.into()),
+            ),
+            PeerMessage::AwaitingCommits => self.take(NodeInput::FollowerWaits(from)),
             PeerMessage::Request { id, request } => {
                 if matches!(request, PeerRequest::CommitIndex(_)) {
-                    self.turn(NodeInput::AnnounceCommit);
+                    self.take(NodeInput::FollowerWaits(from));
                 }
                 self.answers.answer(from, id, request, &self.core, self.driver.clocks.now());
             }
@@ -103,6 +109,19 @@ impl NodeRole {
             PeerMessage::RelayReceived { n_bytes } => relay.confirmed(from, n_bytes),
             // Only instances need it. A node finds the cause itself.
             PeerMessage::Stall { .. } => {}
+        }
+    }
+
+    /// Tells the leader that callers wait for commits at this follower, if that is due.
+    pub(super) fn ask_for_commit_notices(&mut self, now: Duration) {
+        let Leader::Peer(leader) = self.core.leader() else {
+            self.awaiting_commits_at = None;
+            return;
+        };
+        let is_due = self.awaiting_commits_at.is_none_or(|at| now >= at + FOLLOWER_WAITS_FOR / 2);
+        if is_due && self.waiters.has_callers() {
+            self.awaiting_commits_at = Some(now);
+            self.driver.links.transport().send_message(leader, PeerMessage::AwaitingCommits);
         }
     }
 

@@ -60,7 +60,7 @@ impl Replica {
             index,
             term,
             consensus: self.consensus.encode(index, last_write),
-            state: Box::new(self.applier.state().clone()),
+            state: self.applier.state().for_checkpoint(),
             local: self.consensus.log_mut().local_part(),
             keep,
         };

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ractor::RpcReplyPort;
 use tidings_core::producer::OpenBatches;
-use tidings_core::{CommandFailure, Input, Leader, Note, Output, PublishedBatch, member};
+use tidings_core::{CommandFailure, Input, Leader, Message, Note, Output, PublishedBatch, member};
 use tidings_types::id::{GroupId, NodeId, WorkerId};
 use tidings_types::limits::RESUME_BYTES_MAX;
 use tidings_types::offset::GroupEpoch;
@@ -15,6 +15,7 @@ use tracing::warn;
 
 use crate::actors::pubsub::clocks::Clocks;
 use crate::actors::pubsub::links::NodeLinks;
+use crate::actors::pubsub::outbox::Outbox;
 use crate::catalog::Catalog;
 use crate::delivery::worker_inbox::WorkerInbox;
 use crate::error::CommandError;
@@ -41,8 +42,11 @@ pub struct Driver {
     new_inboxes: VecDeque<Arc<WorkerInbox>>,
     drain_ports: Vec<RpcReplyPort<()>>,
     pub(crate) timer: Timer,
-    /// Whether a request to continue delivery is in the mailbox.
-    pub(crate) is_deliver_queued: bool,
+    outbox: Outbox,
+    /// Whether a [`ToPubSub::EndTurn`](crate::messages::to_pubsub::ToPubSub::EndTurn) is in the mailbox.
+    pub(crate) is_end_queued: bool,
+    /// The time that the actor has spent on messages since it last let the other tasks of its thread run.
+    pub(crate) unshared_time: Duration,
     /// Whether read models are behind, as the group member was told last.
     pub(crate) are_read_models_behind: bool,
     /// The epoch of the last batch of each group that has workers here.
@@ -65,7 +69,9 @@ impl Driver {
             new_inboxes: VecDeque::new(),
             drain_ports: Vec::new(),
             timer: Timer::default(),
-            is_deliver_queued: false,
+            outbox: Outbox::default(),
+            is_end_queued: false,
+            unshared_time: Duration::ZERO,
             are_read_models_behind: false,
             epochs: BTreeMap::new(),
         }
@@ -133,14 +139,24 @@ impl Driver {
                     });
                 }
             }
-            Output::Send { to, message } => {
+            // Every commit waits for these messages, and they need no order among the others.
+            Output::Send { to, message: message @ Message::Raft(_) } => {
                 self.links.transport().send_message(to, PeerMessage::Process(message))
             }
+            Output::Send { to, message } => {
+                self.outbox.push(to, message, &**self.links.transport())
+            }
             Output::CloseLink { peer, reason } => {
+                self.flush();
                 self.links.transport().close_invalid(peer, &reason.to_string())
             }
             Output::Note(note) => self.handle_note(note),
         }
+    }
+
+    /// Sends the messages among the outputs so far.
+    pub(crate) fn flush(&mut self) {
+        self.outbox.flush(&**self.links.transport());
     }
 
     /// Looks at an input on its way to the core.

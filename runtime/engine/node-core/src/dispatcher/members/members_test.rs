@@ -671,6 +671,7 @@ impl InvalidPeer {
         let now = self.world.clocks();
         for message in messages {
             let result = self.world.dispatcher.member_message(now, NODE, session, message);
+            self.world.dispatcher.advance(now);
             *self.world.dispatcher.outbox() = Default::default();
             if let Err(refused) = result {
                 return Some(refused);
@@ -777,6 +778,7 @@ fn forged_batch_id_harms_no_other_member() {
     assert_eq!(send(2, BATCHES_MAX - 1), Ok(None));
     let session = SessionId { incarnation: Incarnation::new(1), number: 1_000 };
     world.dispatcher.member_message(now, holder, session, resume(group, 1, Vec::new())).unwrap();
+    world.dispatcher.advance(now);
     let messages = world.dispatcher.outbox().messages.iter();
     let batches: Vec<_> = messages
         .filter_map(|(.., message)| match message {
@@ -879,6 +881,7 @@ fn success_after_a_refused_event_of_its_key_does_not_count() {
         let session = SessionId { incarnation: Incarnation::new(1), number: 1_000 };
         for message in [resume(group, 1, vec![batch])].into_iter().chain(reports) {
             dispatcher.member_message(now, NODE, session, message).unwrap();
+            dispatcher.advance(now);
         }
         let scheduler = &dispatcher.groups[&group].scheduler;
         let stage = |at| {
@@ -916,6 +919,7 @@ fn dead_letter_is_proposed_without_a_reaction_that_is_too_large() {
     let now = world.clocks();
     let session = SessionId { incarnation: Incarnation::new(1), number: 1_000 };
     world.dispatcher.member_message(now, NODE, session, resume(group, 1, vec![batch])).unwrap();
+    world.dispatcher.advance(now);
     let proposed = Command::parse(&world.dispatcher.outbox().proposals[0].body);
     assert!(matches!(proposed, Ok(Command::AddDeadLetter { .. })));
 }

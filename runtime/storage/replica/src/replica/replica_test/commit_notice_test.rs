@@ -1,5 +1,9 @@
 //! When followers learn that an entry is committed.
 
+use tidings_types::id::GroupId;
+use tidings_types::layout::acks::Acks;
+use tidings_types::limits::FOLLOWER_WAITS_FOR;
+
 use super::*;
 
 /// Returns three replicas and their leader. They no longer tick, so no heartbeat carries a commit index.
@@ -63,8 +67,8 @@ fn a_command_is_announced_with_the_entry_that_is_in_flight_behind_it() {
 }
 
 #[test]
-fn events_are_announced_after_a_delay_or_by_the_next_entry_or_on_request() {
-    for input in [None, Some(Input::Propose(vec![events(1)])), Some(Input::AnnounceCommit)] {
+fn events_are_announced_after_a_delay_or_by_the_next_entry() {
+    for input in [None, Some(Input::Propose(vec![events(1)]))] {
         let (mut world, leader) = without_heartbeats();
         assert_followers_catch_up(&mut world);
         commit(&mut world, leader, events(0));
@@ -77,4 +81,51 @@ fn events_are_announced_after_a_delay_or_by_the_next_entry_or_on_request() {
         }
         assert_followers_catch_up(&mut world);
     }
+}
+
+/// An outcome for a group that does not exist.
+fn outcome(token: u64) -> Proposal {
+    let acks = Acks {
+        group: GroupId::new(9),
+        topic: TopicId::new(1),
+        ranges: Vec::new(),
+        failed_attempts: Vec::new(),
+        ignored: Vec::new(),
+        skipped: Vec::new(),
+        handled_types: Vec::new(),
+        are_gaps: false,
+    };
+    Proposal {
+        token: Token::new(token),
+        kind: SectionKind::Acks,
+        body: acks.encode(),
+        may_wait: false,
+    }
+}
+
+#[test]
+fn an_outcome_is_announced_at_once_only_to_a_follower_at_which_callers_wait() {
+    let (mut world, leader) = without_heartbeats();
+    let [waiting, other] = [1, 2].map(|distance| (leader + distance) % 3);
+    let waiting_id = NodeId::new(waiting as u32 + 1);
+    let knows_commit = |world: &mut World| {
+        world.run_for(10 * MS);
+        let commit = world.replica(leader).status().commit;
+        [waiting, other].map(|idx| world.replica(idx).status().commit == commit)
+    };
+    assert_followers_catch_up(&mut world);
+    commit(&mut world, leader, outcome(10));
+    assert_eq!(knows_commit(&mut world), [false, false]);
+    world.turn(leader, Input::FollowerWaits(waiting_id));
+    assert_eq!(knows_commit(&mut world), [true, false]);
+    assert_followers_catch_up(&mut world);
+
+    commit(&mut world, leader, outcome(11));
+    assert_eq!(knows_commit(&mut world), [true, false]);
+    assert_followers_catch_up(&mut world);
+
+    world.run_for(FOLLOWER_WAITS_FOR.as_micros() as u64);
+    commit(&mut world, leader, outcome(12));
+    assert_eq!(knows_commit(&mut world), [false, false]);
+    assert_followers_catch_up(&mut world);
 }
