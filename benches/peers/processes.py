@@ -79,3 +79,15 @@ def cpu_us(pid: int) -> float:
 def memory_mib(pid: int, field: str) -> float:
     status = Path(f"/proc/{pid}/status").read_text()
     return int(status.split(f"{field}:")[1].split()[0]) / 1024
+
+
+def proportional_mib(pid: int, field: str) -> float:
+    """Memory in which pages that several processes share, such as their program, count once."""
+    rollup = Path(f"/proc/{pid}/smaps_rollup").read_text()
+    return int(rollup.split(f"{field}:")[1].split()[0]) / 1024
+
+
+def n_wake_ups(pid: int) -> int:
+    """How often the living threads of a process have gone to sleep, and so were woken."""
+    statuses = [it.read_text() for it in Path(f"/proc/{pid}/task").glob("*/status")]
+    return sum(int(it.split("\nvoluntary_ctxt_switches:")[1].split()[0]) for it in statuses)

@@ -7,6 +7,7 @@ import argparse
 import asyncio
 import contextlib
 import os
+import re
 import socket
 import statistics
 import subprocess
@@ -88,6 +89,22 @@ class System(contextlib.ExitStack):
         """The CPU time of all processes. The id of a clock is that of `clock_getcpuclockid`."""
         return sum(time.clock_gettime(~it.pid << 3 | 2) for it in self._processes) * 1e3
 
+    async def counts(self) -> dict[str, float]:
+        """The CPU time and the counts so far that explain the cost of a checkout."""
+        nodes = [Path(f"/proc/{it.pid}") for it in self._processes[: len(self._node_ports)]]
+        statuses = [it.read_text() for node in nodes for it in node.glob("task/*/status")]
+        sleeps = [it.split("\nvoluntary_ctxt_switches:")[1].split()[0] for it in statuses]
+        names, numbers = re.findall(r"^Tcp: (.*)", Path("/proc/net/snmp").read_text(), re.MULTILINE)
+        tcp = dict(zip(names.split(), numbers.split(), strict=True))
+        status = await self.nodes.get("/v1/status")
+        return {
+            "CPU for a checkout, ms": self.cpu_ms(),
+            "events for a checkout": await self.nodes.n_events(),
+            "its log entries": max(node["applied_index"] for node in status["nodes"]),
+            "its wake-ups in the nodes": sum(map(int, sleeps)),
+            "its TCP segments": int(tcp["OutSegs"]),
+        }
+
     def _start_node(self, idx: int, command: list[Path | str], cluster: dict[str, str]) -> None:
         settings = {
             "TIDINGS_NODE__ID": str(idx + 1),
@@ -130,19 +147,21 @@ async def measure(build: Build, n_nodes: int, n_clients: int, n_checkouts: int) 
     """Runs the mix on new processes, and returns the figures by their names."""
     with System(build, n_nodes) as system:
         await system.start()
+        if "/v1/groups" in (await system.nodes.get("/v1/openapi.json"))["paths"]:
+            system.nodes.services_path = "/v1/groups"
         workload = Workload(system.route_ports, N_SELLERS)
         checkouts = workload.history.checkouts
         await workload.stock_up()
         await workload.run(n_clients, lambda: len(checkouts) >= n_checkouts / 20)
         await settle([system.nodes])
 
-        n_warm, n_events = len(checkouts), await system.nodes.n_events()
-        cpu_ms, began = system.cpu_ms(), time.monotonic()
+        n_warm = len(checkouts)
+        before = await system.counts()
+        began = time.monotonic()
         await workload.run(n_clients, lambda: len(checkouts) >= n_warm + n_checkouts)
         seconds = time.monotonic() - began
         await settle([system.nodes])
-        cpu_ms = system.cpu_ms() - cpu_ms
-        n_events = await system.nodes.n_events() - n_events
+        after = await system.counts()
 
         if build.is_judged:
             with contextlib.closing(Connection(system.route_ports)) as routes:
@@ -151,8 +170,7 @@ async def measure(build: Build, n_nodes: int, n_clients: int, n_checkouts: int) 
                 sys.exit(f"{build.program} violates the criteria:\n{verdict}")
     times_ms = [(it.ended - it.began) * 1e3 for it in checkouts.values()][n_warm:]
     return {
-        "CPU for a checkout, ms": cpu_ms / len(times_ms),
-        "events for a checkout": n_events / len(times_ms),
+        **{name: (after[name] - before[name]) / len(times_ms) for name in before},
         "checkouts/s": len(times_ms) / seconds,
         "median of a checkout, ms": statistics.median(times_ms),
     }

@@ -13,9 +13,12 @@ SETTLE_WITHIN_SECONDS = 180
 class Nodes(Connection):
     """A connection to the nodes, with the rights of an operator."""
 
+    # A baseline of measure.py may have another route.
+    services_path = "/v1/services"
+
     async def services(self) -> list[Any]:
         """All services."""
-        services: list[Any] = await self.get("/v1/services")
+        services: list[Any] = await self.get(self.services_path)
         return services
 
     async def n_events(self) -> int:
