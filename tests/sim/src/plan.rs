@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tidings_checker::history::RunInfo;
+use tidings_node_core::SelectionLimits;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tidings_types::name::{GroupName, TopicName};
@@ -400,6 +401,20 @@ impl Plan {
                 .unwrap_or(SECOND),
             faults: fault::schedule(rng, n_stores, n_instances, load_us),
             wants_trace: false,
+        }
+    }
+
+    /// In two of three runs, members hold few sections, and get even small batches as selections.
+    pub(crate) fn selections(&self) -> SelectionLimits {
+        let batch_events_min = (self.seed % 3) as usize;
+        if batch_events_min == 0 {
+            return SelectionLimits::default();
+        }
+        SelectionLimits {
+            batch_events_min,
+            members_max: usize::MAX,
+            held_bytes_max: 4 << 10,
+            sends_uncompressed: true,
         }
     }
 

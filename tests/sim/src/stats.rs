@@ -220,7 +220,7 @@ counts! {
     event_fetches,
     /// Compressed records sections that a replica has accepted.
     compressed_sections,
-    /// Compressed sections that members have received with their batches.
+    /// Sections of the log that members have received with their batches.
     sent_sections,
     /// Flushes of a store.
     flushes,

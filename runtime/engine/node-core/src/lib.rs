@@ -49,6 +49,6 @@ mod process;
 
 pub use input::{NodeInput, StateEdit};
 pub use output::{NodeNote, NodeOutput, Notice, PauseReason};
-pub use process::{NextWork, NodeParts, NodeProcess};
+pub use process::{NextWork, NodeParts, NodeProcess, SelectionLimits};
 pub use screening::Screened;
 pub use task::{Task, TaskResult};

@@ -78,6 +78,7 @@ use crate::task::{Done, EventRead, ReadResult, StoreResult};
 use crate::work::{EventWait, InFlightEvent, UnsettledEvent};
 
 pub use next_work::NextWork;
+pub use sent_sections::SelectionLimits;
 
 /// The parts that a node starts with.
 pub struct NodeParts {
@@ -89,6 +90,7 @@ pub struct NodeParts {
     pub payload_bytes: usize,
     /// Unsettled events that the dispatcher may track, over all groups.
     pub tracked_events: usize,
+    pub selections: SelectionLimits,
 }
 
 /// The time after which all services of this process have had the chance to join their groups.
@@ -195,7 +197,14 @@ const ROUNDS_MAX: usize = 10_000;
 impl<R> NodeProcess<R> {
     /// Starts a node, and appends its first outputs to `out`.
     pub fn new(parts: NodeParts, now: TurnTime, out: &mut Vec<NodeOutput<R>>) -> Self {
-        let NodeParts { process, replica, replica_outputs, payload_bytes, tracked_events } = parts;
+        let NodeParts {
+            process,
+            replica,
+            replica_outputs,
+            payload_bytes,
+            tracked_events,
+            selections,
+        } = parts;
         let timeout_factor = process.timeout_factor;
         let delivery = Delivery {
             dispatcher: Dispatcher::new(Token::new(1))
@@ -209,7 +218,7 @@ impl<R> NodeProcess<R> {
             n_member_turns: 0,
             is_advance_queued: false,
             n_unadvanced_events: 0,
-            sent_sections: SentSections::default(),
+            sent_sections: SentSections::new(selections),
         };
         let mut node = Self {
             process: Process::new(process, now),

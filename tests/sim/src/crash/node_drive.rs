@@ -9,7 +9,7 @@ use tidings_core::worker_batches::{DeliveryResult, WorkerBatches};
 use tidings_core::{CommandResult, Input, Leader, Message, Output, Parts, member};
 use tidings_log::{MemoryDisk, OpenedLog, Reader, WriteJob, Writer};
 use tidings_node_core::{
-    NodeInput, NodeNote, NodeOutput, NodeParts, NodeProcess, Task, TaskResult,
+    NodeInput, NodeNote, NodeOutput, NodeParts, NodeProcess, SelectionLimits, Task, TaskResult,
 };
 use tidings_replica::{DiskTask, OpenError, RecoveredLog, Replica, ReplicaOptions};
 use tidings_store::ExportedPage;
@@ -78,6 +78,7 @@ impl<'a> Node<'a> {
             replica_outputs: opened,
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
             tracked_events: TRACKED_POOL_EVENTS,
+            selections: SelectionLimits::default(),
         };
         let mut out = Vec::new();
         let process = NodeProcess::new(parts, now, &mut out);

@@ -24,7 +24,7 @@ fn three_nodes_keep_all_invariants() {
     assert!(stats.duplicates > 100, "{stats:?}");
     assert!(stats.committed_successes > 500 && stats.timer_effects > 20, "{stats:?}");
     assert!(stats.entry_reads > 100 && stats.lagging_reads > 0, "{stats:?}");
-    assert!(stats.compressed_sections > 100 && stats.sent_sections > 0, "{stats:?}");
+    assert!(stats.compressed_sections > 100 && stats.sent_sections > 100, "{stats:?}");
     assert!(stats.flushes > 100 && stats.row_fetches > 2 && stats.row_checks > 100, "{stats:?}");
 }
 

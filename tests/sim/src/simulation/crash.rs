@@ -79,6 +79,7 @@ impl Simulation {
                     replica_outputs,
                     payload_bytes: self.plan.workload.payload_bytes,
                     tracked_events: self.plan.workload.tracked_events,
+                    selections: self.plan.selections(),
                 };
                 AnyProcess::Node(Box::new(NodeProcess::new(parts, self.now(at), &mut out)))
             }

@@ -15,7 +15,6 @@ use tidings_types::seam::{TurnTime, millis};
 
 use crate::dispatcher::{Clocks, Dispatcher};
 use crate::output::{NodeNote, NodeOutput};
-use crate::process::sent_sections::SentSections;
 use crate::process::{NodeProcess, PIECE_MAX, Work};
 use crate::task::{ReadResult, Task};
 
@@ -225,7 +224,8 @@ impl<R> NodeProcess<R> {
         let is_worthwhile = match &message {
             ToMember::Deliver { group, deliveries, .. } => {
                 let n_members = self.delivery.dispatcher.n_members(*group);
-                SentSections::is_worthwhile(deliveries.len(), n_members) && !self.is_local(to)
+                self.delivery.sent_sections.is_worthwhile(deliveries.len(), n_members)
+                    && !self.is_local(to)
             }
             _ => false,
         };

@@ -36,7 +36,7 @@ use tidings_types::version::ClusterVersion;
 
 use crate::input::NodeInput;
 use crate::output::NodeOutput;
-use crate::process::{NodeParts, NodeProcess, PIECE_MAX, Work};
+use crate::process::{NodeParts, NodeProcess, PIECE_MAX, SelectionLimits, Work};
 
 const NODE: NodeId = NodeId::new(1);
 const PEER: NodeId = NodeId::new(2);
@@ -88,6 +88,7 @@ impl Node {
             replica_outputs: opened,
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
             tracked_events: TRACKED_POOL_EVENTS,
+            selections: SelectionLimits::default(),
         };
         let mut out = Vec::new();
         let process = NodeProcess::new(parts, at(Duration::ZERO), &mut out);

@@ -14,7 +14,6 @@ use crate::failure_detector::FailureDetector;
 use crate::output::{NodeNote, NodeOutput};
 use crate::process::requests::Requester;
 use crate::process::screened_batches::ScreenedBatches;
-use crate::process::sent_sections::SentSections;
 use crate::process::{NodeProcess, Work};
 use crate::task::Task;
 
@@ -168,7 +167,7 @@ impl<R> NodeProcess<R> {
         // The member keeps its state when the leader changes.
         self.delivery.work.retain(|work| matches!(work, Work::MemberTurn));
         self.delivery.is_advance_queued = false;
-        self.delivery.sent_sections = SentSections::default();
+        self.delivery.sent_sections.clear();
         self.instances.screened_batches = ScreenedBatches::default();
         self.requests.forget_jobs();
         self.jobs.restart(self.replica.state());

@@ -17,11 +17,6 @@ use tidings_types::limits::{
 };
 use tidings_types::offset::{Offset, TopicOffset};
 
-/// The smallest batch that becomes a selection. Smaller batches mean slow handlers or a light load, and each of their
-/// events would keep a whole section in the member's memory.
-const BATCH_EVENTS_MIN: usize = 8;
-/// The most members of a group that gets selections. Each member decompresses every section, but uses only its share.
-const MEMBERS_MAX: usize = 2;
 /// The most bytes of sections in one selection.
 const CREDIT_BYTES_MAX: usize = 512 << 10;
 /// The time without a selection after which a member drops its sections.
@@ -32,9 +27,36 @@ const _: () = assert!(
     "a selection must fit into a message"
 );
 
+/// Which batches become selections. Nodes use the default; the simulator lowers the limits, so that its small loads
+/// switch between both encodings all the time.
+#[derive(Clone, Copy, Debug)]
+pub struct SelectionLimits {
+    /// The smallest batch. Smaller batches mean slow handlers or a light load, and each of their events would keep a
+    /// whole section in the member's memory.
+    pub batch_events_min: usize,
+    /// The most members of the group. Each member decompresses every section, but uses only its share.
+    pub members_max: usize,
+    /// The uncompressed bytes of the sections that a member holds.
+    pub held_bytes_max: usize,
+    /// Whether a member also gets uncompressed sections, which save no bytes.
+    pub sends_uncompressed: bool,
+}
+
+impl Default for SelectionLimits {
+    fn default() -> Self {
+        Self {
+            batch_events_min: 8,
+            members_max: 2,
+            held_bytes_max: MEMBER_SECTIONS_BYTES_MAX,
+            sends_uncompressed: false,
+        }
+    }
+}
+
 /// The sections at all members.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct SentSections {
+    limits: SelectionLimits,
     members: BTreeMap<NodeId, MemberSections>,
 }
 
@@ -75,9 +97,13 @@ impl Extent {
 }
 
 impl SentSections {
+    pub(super) const fn new(limits: SelectionLimits) -> Self {
+        Self { limits, members: BTreeMap::new() }
+    }
+
     /// Whether a batch of this size, in a group with this many members, should become a selection.
-    pub(super) const fn is_worthwhile(n_events: usize, n_members: usize) -> bool {
-        n_events >= BATCH_EVENTS_MIN && n_members <= MEMBERS_MAX
+    pub(super) const fn is_worthwhile(&self, n_events: usize, n_members: usize) -> bool {
+        n_events >= self.limits.batch_events_min && n_members <= self.limits.members_max
     }
 
     /// Encodes a batch as a selection. `find` returns the block of an event, without erased events.
@@ -106,17 +132,19 @@ impl SentSections {
             redriven,
             new_topics,
         };
-        member.select(deliveries, &mut selection, find);
+        let may_send =
+            |block: &Block| block.records.is_compressed() || self.limits.sends_uncompressed;
+        member.select(deliveries, &mut selection, |event| find(event).filter(may_send));
         Message::Selection { session, selection: Box::new(selection) }
     }
 
     /// The message that makes room at a member that holds too many sections.
     pub(super) fn release_excess(&mut self, to: NodeId) -> Option<Message> {
         let member = self.members.get_mut(&to)?;
-        if member.held_bytes <= MEMBER_SECTIONS_BYTES_MAX {
+        if member.held_bytes <= self.limits.held_bytes_max {
             return None;
         }
-        Some(member.release_down_to(MEMBER_SECTIONS_BYTES_MAX / 4 * 3))
+        Some(member.release_down_to(self.limits.held_bytes_max / 4 * 3))
     }
 
     /// The messages that release all sections of the members that no longer get selections.
@@ -135,6 +163,11 @@ impl SentSections {
     /// Forgets a member whose connection has ended. It drops its sections itself.
     pub(super) fn forget(&mut self, member: NodeId) {
         self.members.remove(&member);
+    }
+
+    /// Forgets all members, because a new term starts new sessions.
+    pub(super) fn clear(&mut self) {
+        self.members.clear();
     }
 }
 
@@ -203,11 +236,8 @@ impl MemberSections {
         self.released_until.get(&event.topic).is_some_and(|&end| event.offset < end)
     }
 
-    /// Adds the section of a block to a selection, if it is compressed and the member has enough credit.
+    /// Adds the section of a block to a selection, if the member has enough credit.
     fn send(&mut self, block: &Block, selection: &mut Selection) -> Option<Extent> {
-        if !block.records.is_compressed() {
-            return None;
-        }
         self.credit_bytes = self.credit_bytes.checked_sub(block.records.stored_bytes())?;
         let first = TopicOffset::new(block.offset_range.topic, block.offset_range.first);
         let held = HeldSection { end: block.end(), n_bytes: block.records.n_bytes() };

@@ -38,7 +38,7 @@ impl Pair {
         let blocks = (0..).zip(are_compressed).map(|(idx, &it)| block(idx, it, payload_bytes));
         Self {
             blocks: blocks.collect(),
-            sent: SentSections::default(),
+            sent: SentSections::new(SelectionLimits::default()),
             held: HeldSections::default(),
             session: SessionId { incarnation: Incarnation::new(1), number: 1 },
             now: Duration::ZERO,

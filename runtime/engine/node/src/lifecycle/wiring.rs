@@ -15,7 +15,7 @@ use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_actors::time::skipping_clock::SkippingClock;
 use tidings_link::cluster::Carrier;
 use tidings_log::Disk;
-use tidings_node_core::NodeParts;
+use tidings_node_core::{NodeParts, SelectionLimits};
 use tidings_replica::Replica;
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::PoisonEvent;
@@ -118,6 +118,7 @@ pub(crate) async fn wire(
             replica_outputs: outputs,
             payload_bytes,
             tracked_events: TRACKED_POOL_EVENTS,
+            selections: SelectionLimits::default(),
         };
         let role = NodeRole::new(driver, node.clone(), core_parts, writer);
         role.read_names();

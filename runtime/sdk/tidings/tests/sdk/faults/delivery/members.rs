@@ -107,7 +107,8 @@ async fn an_instance_that_is_broken_for_one_type_keeps_the_other_type() {
     let platform = Platform::new(&[]).await;
     let _healthy = platform.start::<Two>().await;
     let (broken, defect) = platform.start_broken::<Two>(Symptom::Error).await;
-    for (job, other) in jobs("key", 60).zip(jobs("spared", 60)) {
+    // With equal durations, each instance would keep getting the same type.
+    for (job, other) in jobs("key", 60).zip(jobs("spared", 61).skip(1)) {
         platform.cluster.publish(Job::from(job)).await;
         platform.cluster.publish(NewType::from(other)).await;
     }
