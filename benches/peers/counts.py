@@ -32,6 +32,8 @@ READERS = ["read-first", "read-second"]
 LONE_RATE = 100
 # A new node prepares its first segments, which slows its syncs.
 START_SECONDS = 3
+# A node returns its unused memory within this time.
+IDLE_SECONDS = 5
 # The schema that zod 4 writes for `z.uuid()`, `z.email()` and `z.iso.datetime()`.
 ZOD = Path(__file__).resolve().parent / "zod_order.json"
 
@@ -115,7 +117,7 @@ def bulk(cluster: Tidings, options: Options) -> Figures:
     yield from counts.items()
     ratio = counts["bytes to one of the readers"] / counts["bytes to one of the followers"]
     yield "bytes to a service against a follower", ratio
-    time.sleep(2)
+    time.sleep(IDLE_SECONDS)
     yield "heap of the nodes, MiB", sum(proportional_mib(pid, "Pss_Anon") for pid in meter.nodes)
 
 

@@ -17,7 +17,6 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::FromArgMatches;
-use tidings_allocator as _;
 use tidings_command::context::Context;
 
 use crate::command::{Tidings, definition};

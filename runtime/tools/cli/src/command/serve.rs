@@ -44,6 +44,7 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
         return process::run(test_mode::run(context, args.flags.port, args.outbox.as_deref()));
     }
     process::start_logging(&loaded, "info")?;
+    tidings_allocator::return_unused_memory()?;
     process::run(async {
         let config = with_port_for_instances(loaded);
         let node = config.node_name();
