@@ -205,14 +205,15 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--events", type=int, default=400_000, help="of each load without a pause")
     parser.add_argument("--seconds", type=float, default=5, help="of each steady load")
-    parser.add_argument("--delay-ms", type=float, default=0, help="for each packet; it needs tc")
+    parser.add_argument("--delay-ms", type=float, default=0, help="for each packet; needs netem")
     options = parser.parse_args()
     # The servers would outlive this program, so a signal must unwind the stack.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
     leave_network()
     if options.delay_ms:
         netem = f"tc qdisc add dev lo root netem delay {options.delay_ms}ms limit 100000"
-        subprocess.run(netem.split(), check=True)
+        if subprocess.run(netem.split()).returncode != 0:
+            sys.exit("--delay-ms needs a kernel with netem")
     with tempfile.TemporaryDirectory(prefix="counts-") as folder:
         options.orders = Path(folder, "orders.ndjson")
         options.orders.write_text("\n".join(generate_orders()))
