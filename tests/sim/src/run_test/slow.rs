@@ -41,7 +41,7 @@ fn five_nodes_keep_all_invariants() {
 #[test]
 #[ignore = "slow"]
 fn every_situation_occurs() {
-    let stats = run_all(1, 4_180..4_240);
+    let stats = run_all(1, 4_080..4_140);
     let counts = [
         ("duplicates", stats.duplicates, 100),
         ("slow_attempts", stats.slow_attempts, 100),
