@@ -63,6 +63,8 @@ pub(crate) struct EventHistory {
     /// event is a possible poison event.
     pub(crate) n_crashes: u32,
     pub(crate) run_times: Option<Box<RunTimes>>,
+    /// The cluster time at which its last turn as a possible poison event ended, if no worker could take it by then.
+    pub(crate) missed_turn_ms: Option<u64>,
     /// Whether its isolation has ended without a crash. It gets no other one until the number of its crashes changes.
     pub(crate) is_isolation_waived: bool,
     /// Number of the redrive, if the event was a dead letter before.

@@ -1,5 +1,7 @@
 //! Long jobs resume soon after a crash, and only the event that causes it is given up.
 
+use tidings_core::declaration::Declaration;
+use tidings_types::filter::EventFilter;
 use tidings_types::id::{GroupId, NodeId, TopicId, WorkerId};
 use tidings_types::layout::command::{Command, PoisonEvent};
 use tidings_types::limits::{CRASH_RAMP_UP, EVENT_CRASHES_MAX};
@@ -150,6 +152,34 @@ fn a_service_without_a_free_worker_lets_other_services_ramp_up() {
     assert_eq!(jobs.world.holder(idle, topic, Offset::new(0)), None);
     jobs.pass(millis(CRASH_RAMP_UP));
     assert_eq!(jobs.world.holder(idle, topic, Offset::new(0)), Some(NODE));
+}
+
+/// A silent instance stays a member for a minute, but it has no workers.
+#[test]
+fn events_that_no_worker_can_take_do_not_keep_their_turn() {
+    let mut jobs = Jobs::new(World::with_nodes(7, 8, 2), 0);
+    let Jobs { group, topic, .. } = jobs;
+    let healthy = NodeId::new(2);
+    let handling = |types: &[&str]| Declaration {
+        handled: Some(types.iter().map(|it| EventFilter::of_type(it)).collect()),
+        ..Declaration::default()
+    };
+    jobs.world.declare(NODE, group, handling(&["common.v1", "exclusive.v1"]));
+    jobs.world.declare(healthy, group, handling(&["common.v1"]));
+    jobs.world.command(Command::SetPaused { group, is_paused: true });
+    for worker in (0..8).map(WorkerId::new) {
+        jobs.world.lose_worker(NODE, group, worker);
+    }
+    for (event_type, key) in [("exclusive.v1", "a"), ("exclusive.v1", "b"), ("common.v1", "c")] {
+        jobs.world.event_type = event_type;
+        jobs.world.publish_keyed(topic, &[key]);
+    }
+    let suspect = |offset| PoisonEvent { group, topic, offset: Offset::new(offset), n_crashes: 0 };
+    let events = (0..3).map(suspect).collect();
+    jobs.world.command(Command::ReportCrash { events, may_be_late: false, client: None });
+    jobs.world.command(Command::SetPaused { group, is_paused: false });
+    jobs.pass(millis(CRASH_RAMP_UP));
+    assert_eq!(jobs.world.holder(group, topic, Offset::new(2)), Some(healthy));
 }
 
 #[test]

@@ -25,6 +25,8 @@ const READY_FOR_TYPE_MAX: usize = 256;
 /// The position of the crashes in a rank. The rank of a possible poison event is its number of crashes, followed by its
 /// order.
 const CRASHES_SHIFT: u32 = 56;
+/// The first rank of the possible poison events that have missed a turn. They queue behind all others.
+const MISSED_TURN_RANK: u64 = u64::MAX << CRASHES_SHIFT;
 /// The shortest turn of a possible poison event.
 const POISON_TURN_MIN_MS: u64 = 100;
 /// The fewest turns into which a ramp-up after repeated crashes is divided.
@@ -237,6 +239,8 @@ impl Scheduler {
         let run_times = history.measured_run_times();
         let rank = if history.needs_isolation() {
             run_times.map_or(order, RunTimes::suspicion_rank)
+        } else if let Some(missed_turn_ms) = history.missed_turn_ms {
+            MISSED_TURN_RANK | missed_turn_ms
         } else {
             u64::from(n_crashes.min(u8::MAX.into())) << CRASHES_SHIFT
                 | run_times.map_or(order, |it| it.restart_rank(order))
@@ -466,7 +470,7 @@ impl Scheduler {
     }
 
     /// Gives possible poison events their turn, if `may_start`. An event that has run for too long
-    /// loses its turn.
+    /// loses its turn. So does an event that no worker has taken, because other workers may be free for other events.
     ///
     /// When a process is killed, all events that it runs become possible poison events. So up to
     /// `n_at_once` events with one crash have their turn together, and long jobs pass it on so that
@@ -485,7 +489,11 @@ impl Scheduler {
         let overdue: Vec<_> =
             self.poison_events.turns.iter().filter(is_overdue).map(|(&id, _)| id).collect();
         for id in overdue {
-            self.poison_events.was_turn_unused = self.get(id).stage() == Stage::Waiting;
+            let was_unused = self.get(id).stage() == Stage::Waiting;
+            self.poison_events.was_turn_unused = was_unused;
+            if was_unused {
+                self.history_mut(id).missed_turn_ms = Some(self.turn.now_ms);
+            }
             self.poison_events.turns.remove(&id);
             self.place(self.get(id).key);
         }
@@ -534,6 +542,7 @@ impl Scheduler {
             first_turn_ms.unwrap_or(millis(CRASH_RAMP_UP))
         };
         self.poison_events.turns.insert(id, self.turn.now_ms + turn_ms.max(POISON_TURN_MIN_MS));
+        self.history_mut(id).missed_turn_ms = None;
     }
 
     pub(crate) fn run_times(&self, id: TrackedId) -> Option<RunTimes> {
