@@ -36,8 +36,7 @@ use tidings_types::layout::frame::{FrameHeader, FrameKind};
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::limits::NODE_ADMITTED_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::{GroupEpoch, LogIndex, Offset, Position, Term};
-use tidings_types::priority::Priority;
+use tidings_types::offset::{GroupEpoch, LogIndex, Offset, Position, Term, TopicOffset};
 use tidings_types::seam::SplitMix;
 use tidings_types::sync::{ByteGate, OpenBatch, SealedBatch};
 
@@ -260,22 +259,7 @@ fn settle(group: &mut Group<'_>) {
 fn delivery(n: u64, event: &tidings_types::layout::records::Event) -> Delivery {
     let offset = Offset::new(n);
     let epoch = GroupEpoch::new(1);
-    Delivery {
-        topic: TOPIC,
-        offset,
-        epoch,
-        attempt: 1,
-        n_uncounted: 0,
-        is_claimed: false,
-        redrive_tag: 0,
-        failing_for: Duration::ZERO,
-        n_crashes: 0,
-        given_up: None,
-        event: event.clone(),
-        row: None,
-        has_steps: false,
-        priority: Priority::Normal,
-    }
+    Delivery::first_attempt(TopicOffset::new(TOPIC, offset), epoch, event.clone())
 }
 
 fn signed_up(n: u32) -> SignedUp {

@@ -108,22 +108,8 @@ impl StoredRange {
     }
 
     fn delivery(self, idx: u64, event: Event) -> Delivery {
-        Delivery {
-            topic: self.first.topic,
-            offset: self.first.offset.plus(idx),
-            epoch: self.epoch,
-            attempt: 1,
-            n_uncounted: 0,
-            is_claimed: false,
-            redrive_tag: 0,
-            failing_for: Duration::ZERO,
-            n_crashes: 0,
-            given_up: None,
-            event,
-            row: None,
-            has_steps: false,
-            priority: self.priority,
-        }
+        let at = TopicOffset::new(self.first.topic, self.first.offset.plus(idx));
+        Delivery { priority: self.priority, ..Delivery::first_attempt(at, self.epoch, event) }
     }
 }
 

@@ -233,7 +233,6 @@ mod tests {
     use tidings_types::id::{ProducerId, Sequence, TopicId};
     use tidings_types::layout::records::{Records, RecordsBuilder};
     use tidings_types::offset::{GroupEpoch, Offset};
-    use tidings_types::priority::Priority;
 
     use super::*;
 
@@ -251,22 +250,7 @@ mod tests {
         let event = Records::parse(records).unwrap().events().next().unwrap().unwrap();
         let topic = TopicId::new(1);
         let offset = Offset::new(0);
-        Delivery {
-            topic,
-            offset,
-            epoch: GroupEpoch::new(1),
-            attempt: 1,
-            n_uncounted: 0,
-            is_claimed: false,
-            redrive_tag: 0,
-            failing_for: Duration::ZERO,
-            n_crashes: 0,
-            given_up: None,
-            event,
-            row: None,
-            has_steps: false,
-            priority: Priority::Normal,
-        }
+        Delivery::first_attempt(TopicOffset::new(topic, offset), GroupEpoch::new(1), event)
     }
 
     /// Batches for a stopped worker must be dropped: the dispatcher delivers them to its successor,

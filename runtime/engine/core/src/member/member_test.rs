@@ -8,8 +8,7 @@ use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::limits::{
     DORMANT_AFTER, DORMANT_PING_INTERVAL, MEMBER_LEASE, PING_INTERVAL, RETURN_AFTER,
 };
-use tidings_types::offset::{GroupEpoch, Offset};
-use tidings_types::priority::Priority;
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 
 use crate::member::{Input, Member};
 use crate::output::Output;
@@ -30,22 +29,7 @@ fn delivery(offset: u64) -> Delivery {
     let event = Records::parse(records).unwrap().events().next().unwrap().unwrap();
     let topic = TopicId::new(1);
     let offset = Offset::new(offset);
-    Delivery {
-        topic,
-        offset,
-        epoch: GroupEpoch::new(1),
-        attempt: 1,
-        n_uncounted: 0,
-        is_claimed: false,
-        redrive_tag: 0,
-        failing_for: Duration::ZERO,
-        n_crashes: 0,
-        given_up: None,
-        event,
-        row: None,
-        has_steps: false,
-        priority: Priority::Normal,
-    }
+    Delivery::first_attempt(TopicOffset::new(topic, offset), GroupEpoch::new(1), event)
 }
 
 fn report(batch: u64, offsets: &[u64], result: &DeliveryResult, is_last: bool) -> Input {

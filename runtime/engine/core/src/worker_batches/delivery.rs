@@ -56,6 +56,26 @@ pub struct Delivery {
 const _: () = assert!(size_of::<Delivery>() <= 128, "each move of a larger value calls `memcpy`");
 
 impl Delivery {
+    /// The first attempt of an event with normal priority and without a row.
+    pub const fn first_attempt(at: TopicOffset, epoch: GroupEpoch, event: Event) -> Self {
+        Self {
+            topic: at.topic,
+            offset: at.offset,
+            epoch,
+            attempt: 1,
+            n_uncounted: 0,
+            is_claimed: false,
+            redrive_tag: 0,
+            failing_for: Duration::ZERO,
+            n_crashes: 0,
+            given_up: None,
+            event,
+            row: None,
+            has_steps: false,
+            priority: Priority::Normal,
+        }
+    }
+
     /// The position by which users know the event. [`Self::offset`] is its place in the log.
     pub fn position(&self) -> EventPosition {
         self.event.position(self.offset)

@@ -10,8 +10,7 @@ use tidings_types::layout::entries::{MapEntry, Revision};
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::layout::row::Row;
 use tidings_types::limits::{KEY_MAPS_MAX, MESSAGE_BYTES_MAX, STATE_BYTES_MAX};
-use tidings_types::offset::{GroupEpoch, Offset};
-use tidings_types::priority::Priority;
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::seam::{Rng, SplitMix};
 
 use super::*;
@@ -26,22 +25,7 @@ fn delivery(offset: u64, key: &str) -> Delivery {
     let event = Records::parse(section).unwrap().events().next().unwrap().unwrap();
     let offset = Offset::new(offset);
     let epoch = GroupEpoch::ZERO;
-    Delivery {
-        topic,
-        offset,
-        epoch,
-        attempt: 1,
-        n_uncounted: 0,
-        is_claimed: false,
-        redrive_tag: 0,
-        failing_for: Duration::ZERO,
-        n_crashes: 0,
-        given_up: None,
-        event,
-        row: None,
-        has_steps: false,
-        priority: Priority::Normal,
-    }
+    Delivery::first_attempt(TopicOffset::new(topic, offset), epoch, event)
 }
 
 fn batch(keys: &[&str]) -> Vec<Delivery> {

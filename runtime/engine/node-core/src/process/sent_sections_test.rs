@@ -12,7 +12,7 @@ use tidings_types::effect::OffsetRange;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, ProducerId, Sequence};
 use tidings_types::layout::records::{Records, RecordsBuilder, renumber};
-use tidings_types::offset::{GroupEpoch, LogIndex};
+use tidings_types::offset::{GroupEpoch, LogIndex, TopicOffset};
 use tidings_types::priority::Priority;
 
 use super::*;
@@ -47,23 +47,10 @@ impl Pair {
     }
 
     fn first_attempts(&self, offsets: impl IntoIterator<Item = u64>) -> Vec<Delivery> {
-        let delivery = |offset| Delivery {
-            topic: TOPIC,
-            offset: Offset::new(offset),
-            epoch: GroupEpoch::new(3),
-            attempt: 1,
-            n_uncounted: 0,
-            is_claimed: false,
-            redrive_tag: 0,
-            failing_for: Duration::ZERO,
-            n_crashes: 0,
-            given_up: None,
-            event: self.blocks[(offset / SECTION_EVENTS) as usize]
-                .event(Offset::new(offset))
-                .unwrap(),
-            row: None,
-            has_steps: false,
-            priority: Priority::Normal,
+        let delivery = |offset| {
+            let block = &self.blocks[(offset / SECTION_EVENTS) as usize];
+            let at = TopicOffset::new(TOPIC, Offset::new(offset));
+            Delivery::first_attempt(at, GroupEpoch::new(3), block.event(at.offset).unwrap())
         };
         offsets.into_iter().map(delivery).collect()
     }

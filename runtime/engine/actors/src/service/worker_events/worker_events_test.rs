@@ -8,8 +8,7 @@ use tidings_link::Body;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence};
 use tidings_types::layout::records::{Records, RecordsBuilder};
-use tidings_types::offset::{GroupEpoch, Offset};
-use tidings_types::priority::Priority;
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::version::ClusterVersion;
 use tokio::runtime::Handle;
 
@@ -30,22 +29,8 @@ fn delivery(offset: u64) -> Delivery {
     builder.push(&event);
     let records = builder.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));
     let event = Records::parse(records).unwrap().events().next().unwrap().unwrap();
-    Delivery {
-        topic: TopicId::new(1),
-        offset: Offset::new(offset),
-        epoch: GroupEpoch::new(1),
-        attempt: 1,
-        n_uncounted: 0,
-        is_claimed: false,
-        redrive_tag: 0,
-        failing_for: Duration::ZERO,
-        n_crashes: 0,
-        given_up: None,
-        event,
-        row: None,
-        has_steps: false,
-        priority: Priority::Normal,
-    }
+    let at = TopicOffset::new(TopicId::new(1), Offset::new(offset));
+    Delivery::first_attempt(at, GroupEpoch::new(1), event)
 }
 
 /// A transport without links.
