@@ -212,7 +212,7 @@ def main() -> None:
     leave_network()
     if options.delay_ms:
         netem = f"tc qdisc add dev lo root netem delay {options.delay_ms}ms limit 100000"
-        if subprocess.run(netem.split()).returncode != 0:
+        if subprocess.run(netem.split(), check=False).returncode != 0:
             sys.exit("--delay-ms needs a kernel with netem")
     with tempfile.TemporaryDirectory(prefix="counts-") as folder:
         options.orders = Path(folder, "orders.ndjson")

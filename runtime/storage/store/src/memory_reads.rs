@@ -7,8 +7,9 @@ use crate::key::{self, MapKey};
 use crate::store::Store;
 
 impl Store {
-    /// The same store, whose reads fail with [`WouldBlock`](crate::StoreError::WouldBlock) instead of using the file. A lookup succeeds if
-    /// its rows were written since the last flush, and a scan only if nothing was ever flushed.
+    /// The same store, whose reads fail with [`WouldBlock`](crate::StoreError::WouldBlock) instead of using the
+    /// file. A lookup succeeds if its rows were written since the last flush, and a scan only if nothing was ever
+    /// flushed.
     #[must_use]
     pub fn memory_only(&self) -> Self {
         let mut store = self.clone();

@@ -205,7 +205,9 @@ impl MemberSections {
                 last_extent = self.extent_of(range.first);
             }
             if last_extent.is_none() && may_search && !self.is_released(range.first) {
-                last_extent = find(range.first).and_then(|block| self.send(&block, selection));
+                if let Some(block) = find(range.first) {
+                    last_extent = self.send(&block, selection);
+                }
                 may_search = last_extent.is_some();
             }
             if last_extent.is_none() {

@@ -373,18 +373,19 @@ impl Gate {
             return self.transport.decline(to, id);
         }
         let may_be_foreign = state.cell().is_some() && !is_self_checking;
-        let final_result = move |Found { applied, result }| {
-            let is_current = commit.is_some_and(|commit| applied >= commit);
-            (is_current || (is_self_checking && result.is_ok())).then_some(result)
+        let is_final = move |found: &Found| {
+            let is_current = commit.is_some_and(|commit| found.applied >= commit);
+            is_current || (is_self_checking && found.result.is_ok())
         };
-        let reply_from_memory = || {
-            let result = final_result(lookup.read_in_memory(&self.storage.store)?)?;
-            Some(StoreQuery::encode_reply(&result))
-        };
-        if !may_be_foreign
-            && let Some(reply) = self.instances.thread_share.try_run(reply_from_memory).flatten()
-        {
-            return self.transport.reply(to, id, reply);
+        if !may_be_foreign {
+            let reply = self.instances.thread_share.try_run(|| {
+                let found = lookup.read_in_memory(&self.storage.store)?;
+                is_final(&found).then(|| StoreQuery::encode_reply(&found.result))
+            });
+            // Otherwise the share is used up, or the rows are not in memory.
+            if let Some(Some(reply)) = reply {
+                return self.transport.reply(to, id, reply);
+            }
         }
         let cluster = Arc::clone(self.process.cluster());
         let storage = Arc::clone(&self.storage);
@@ -395,7 +396,8 @@ impl Gate {
                 Some(cluster.read_store(Arc::unwrap_or_clone(lookup.query)).await)
             } else {
                 match lookup.read_on_pool(&storage).await {
-                    Ok(found) => final_result(found),
+                    Ok(found) if is_final(&found) => Some(found.result),
+                    Ok(_) => None,
                     Err(error) => Some(Err(error)),
                 }
             };
