@@ -22,6 +22,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from delay import delay_loopback
 from order_load import STEADY_RATE, Load, Options, Tidings, generate_orders, when_ready
 from processes import Processes, cpu_us, leave_network, n_wake_ups, proportional_mib, wait_until
 from report import report
@@ -205,15 +206,13 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--events", type=int, default=400_000, help="of each load without a pause")
     parser.add_argument("--seconds", type=float, default=5, help="of each steady load")
-    parser.add_argument("--delay-ms", type=float, default=0, help="for each packet; needs netem")
+    parser.add_argument("--delay-ms", type=float, default=0, help="for each packet")
     options = parser.parse_args()
     # The servers would outlive this program, so a signal must unwind the stack.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
     leave_network()
     if options.delay_ms:
-        netem = f"tc qdisc add dev lo root netem delay {options.delay_ms}ms limit 100000"
-        if subprocess.run(netem.split(), check=False).returncode != 0:
-            sys.exit("--delay-ms needs a kernel with netem")
+        delay_loopback(options.delay_ms / 1000)
     with tempfile.TemporaryDirectory(prefix="counts-") as folder:
         options.orders = Path(folder, "orders.ndjson")
         options.orders.write_text("\n".join(generate_orders()))
