@@ -140,7 +140,11 @@ fn a_full_disk_refuses_publishes_but_not_acks_and_reads_until_there_is_space() {
     let refused = load.wait_for(secs(30), is_refused);
     node.wait_until_settled();
     assert_eq!(node.get(READ).unwrap().status, 200);
-    assert_eq!(node.get("/readyz").unwrap().status, 503);
+    // Otherwise a load balancer would keep workers from draining the backlog.
+    let checks = node.json("/readyz?verbose")["checks"].take();
+    let disk_space = checks.as_array().unwrap().iter().find(|it| it["check"] == "disk_space");
+    assert_eq!(disk_space.unwrap()["is_degraded"], true);
+    assert_eq!(node.get("/readyz").unwrap().status, 200);
     assert!(load.so_far().iter().rev().take(20).any(is_refused), "the disk is not full any more");
 
     disk.iter().for_each(SmallDisk::free);

@@ -299,6 +299,7 @@ impl Role for NodeRole {
             .set(i64::try_from(state.scheduled().n_events()).unwrap_or(i64::MAX));
         parts.metrics.current_fsync_seconds.set(replica.sync_time().as_secs_f64());
         self.node.condition().set_disk_outlier(replica.disk_speed().is_outlier());
+        self.node.condition().set_caught_up(replica.is_caught_up(now.mono));
         parts.catalog.topics.set_limits(state.scheduled().full(), state.disk().disk_quotas());
     }
 

@@ -117,16 +117,27 @@ impl Health<'_> {
         };
         let is_disk_outlier = self.node.condition().is_disk_outlier();
         let disk_speed = if is_disk_outlier { "much slower than on the other nodes" } else { "ok" };
+        // Without a leader, the first check says why the node is behind.
+        let is_behind = !self.node.condition().is_caught_up() && node.leader != Leader::Unknown;
+        let progress = if is_behind { "is behind its leader" } else { "yes" };
+        // Workers need a ready node to drain the backlog that has filled the disks. If only this disk is full, the node
+        // falls behind.
+        let space = node.log.space;
+        let disk_space = CheckInfo {
+            is_degraded: space == DiskSpace::PublishPaused,
+            ..check(
+                "disk_space",
+                space != DiskSpace::DeliveryPaused,
+                disk_space_state(space).as_str(),
+            )
+        };
         let checks = [
             match &stall {
                 Some(explanation) => check("leader", false, explanation),
                 None => check("leader", node.leader != Leader::Unknown, leader),
             },
-            check(
-                "disk_space",
-                node.log.space == DiskSpace::Available,
-                disk_space_state(node.log.space).as_str(),
-            ),
+            check("caught_up", !is_behind, progress),
+            disk_space,
             check("disk_speed", !is_disk_outlier, disk_speed),
             check("not_draining", !node.is_draining, intake),
             services,

@@ -73,6 +73,8 @@ mod followers;
 
 mod send_window;
 
+mod catch_up;
+
 mod ready;
 
 mod snapshot_sender;

@@ -29,6 +29,7 @@ use tidings_store::Store;
 use tidings_types::id::NodeId;
 use tidings_types::offset::{EntryId, LogIndex, Term};
 
+use crate::catch_up::CatchUp;
 use crate::disk_health::DiskHealth;
 use crate::disk_speed::SyncTimes;
 use crate::election_timeouts::{ElectionState, ElectionTimeouts};
@@ -91,6 +92,7 @@ pub(crate) struct Consensus {
     now: Duration,
     n_ticks: usize,
     last_heartbeat: Option<Heartbeat>,
+    pub(crate) catch_up: CatchUp,
     /// The last committed entry that each follower has acknowledged to this node.
     acked: BTreeMap<u64, u64>,
     /// The latest report of each follower about its disk, and when it last reported a low buffer.
@@ -178,6 +180,7 @@ impl Consensus {
             now: Duration::ZERO,
             n_ticks: 0,
             last_heartbeat: None,
+            catch_up: CatchUp::new(options.timeouts),
             acked: BTreeMap::new(),
             disks: BTreeMap::new(),
             followers: Followers::new(options.timeouts),

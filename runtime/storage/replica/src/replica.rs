@@ -348,6 +348,12 @@ impl Replica {
         }
     }
 
+    /// Whether it leads, or has applied everything that its leader had committed a few seconds before this monotonic
+    /// time.
+    pub fn is_caught_up(&self, now: Duration) -> bool {
+        self.is_leader || self.consensus.catch_up.is_caught_up(now)
+    }
+
     /// Whether the disk is slow, as of the last tick.
     pub const fn disk_speed(&self) -> DiskSpeed {
         self.consensus.syncs().speed()
@@ -526,6 +532,7 @@ impl Replica {
                 return self.halt(corruption, out);
             }
             self.settle_role(now, out);
+            self.settle_catch_up(now);
             self.settle_change(out);
             self.snapshots.settle(self.applier.state(), &mut self.consensus, out);
             if self.snapshots.is_sending() && self.consensus.commit_stored_rows() {
@@ -543,6 +550,15 @@ impl Replica {
                 return self.check_invariants();
             }
         }
+    }
+
+    fn settle_catch_up(&mut self, now: TurnTime) {
+        let applied = self.applier.applied().index;
+        // A leader that steps down stays caught up until it hears from the next one.
+        if self.is_leader {
+            self.consensus.catch_up.note_commit(applied, now.mono);
+        }
+        self.consensus.catch_up.note_applied(applied);
     }
 
     /// Checks what holds whenever a replica that has not halted is settled.

@@ -48,6 +48,7 @@ pub struct Condition {
     drain_deadline: OnceLock<Instant>,
     is_drained: AtomicBool,
     is_disk_outlier: AtomicBool,
+    is_caught_up: AtomicBool,
     /// Whether the log has the events that ran when the last process crashed.
     is_crash_reported: watch::Sender<bool>,
     last_error: Mutex<Option<LastError>>,
@@ -68,6 +69,7 @@ impl Condition {
             drain_deadline: OnceLock::new(),
             is_drained: AtomicBool::new(false),
             is_disk_outlier: AtomicBool::new(false),
+            is_caught_up: AtomicBool::new(false),
             is_crash_reported: watch::Sender::new(!has_crash_to_report),
             last_error: Mutex::default(),
             erased_at_ms: AtomicU64::new(0),
@@ -119,6 +121,15 @@ impl Condition {
 
     pub fn set_disk_outlier(&self, is_outlier: bool) {
         self.is_disk_outlier.store(is_outlier, Ordering::Relaxed);
+    }
+
+    /// Whether this node has applied everything that the cluster had committed a few seconds ago.
+    pub fn is_caught_up(&self) -> bool {
+        self.is_caught_up.load(Ordering::Relaxed)
+    }
+
+    pub fn set_caught_up(&self, is_caught_up: bool) {
+        self.is_caught_up.store(is_caught_up, Ordering::Relaxed);
     }
 
     /// Whether the process takes no new work, because it is drained, stops or has halted.

@@ -44,6 +44,10 @@ impl Consensus {
                     // raft-rs would commit an entry of this log that only has the same term.
                     message.commit_term = 0;
                 }
+                if wire::is_from_leader(message.get_msg_type()) && message.term >= self.term().get()
+                {
+                    self.catch_up.note_commit(LogIndex::new(lineage.committed), self.now);
+                }
                 self.accept(message);
             }
         }

@@ -36,6 +36,8 @@ use crate::wire::{self, Lineage};
 
 mod archive_repair_test;
 
+mod catch_up_test;
+
 mod commit_notice_test;
 
 mod faults_test;

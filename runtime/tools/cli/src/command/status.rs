@@ -137,7 +137,6 @@ fn unready(status: &StatusInfo) -> Option<&CheckInfo> {
 fn show(status: &StatusInfo, with_details: bool) -> String {
     let mut lines: Vec<_> = status.problems.iter().flat_map(problem_lines).collect();
     let noted = status.checks.iter().filter(|check| !check.ok || check.is_degraded);
-    // Only a bridge is degraded. The node works without it.
     lines.extend(noted.map(|check| check_line(if check.ok { "warn" } else { "FAIL" }, check)));
     if lines.is_empty() {
         lines.push("no problems".to_owned());
