@@ -1,7 +1,7 @@
 //! Finds the unhandled events that a command gives up.
 //!
 //! A command that names single events, such as a discard of dead letters, loses nothing that its caller has not
-//! chosen. Nor does the end of an instance: its broadcast groups have served only that process.
+//! chosen. Nor does the removal of a broadcast service's group, which has served only one process.
 
 pub(crate) mod queries;
 pub(crate) mod table;
@@ -33,7 +33,8 @@ pub(crate) fn of_command(state: &StateMachine, command: &Command) -> Vec<Loss> {
             below(group, TopicOffset::new(topic, state.topics.end(topic)), LossCause::Unsubscribed)
         }
         Command::RemoveGroup { group } => {
-            found(group).map(|it| of_group(state, it)).unwrap_or_default()
+            let shared = found(group).filter(|it| it.name.owner().is_none());
+            shared.map(|it| of_group(state, it)).unwrap_or_default()
         }
         Command::ForgetType { group, ref filters, n_unsettled } => vec![Loss {
             group: found(group).map(|it| it.name.clone()),

@@ -289,6 +289,16 @@ fn every_command_that_gives_up_events_records_the_loss() {
     }
 }
 
+/// A deploy ends instances whose read models are a few events behind.
+#[test]
+fn the_removal_of_a_broadcast_group_is_no_loss() {
+    let mut state = StateMachine::new();
+    create_group(&mut state, "cache.d00000000000000a1", &names("topic", 1)).unwrap();
+    publish(&mut state, TOPIC, 10);
+    command(&mut state, Command::RemoveGroup { group: GROUP }).unwrap();
+    assert_eq!(state.losses().newest_first().count(), 0);
+}
+
 #[test]
 fn group_that_starts_after_deleted_events_is_told() {
     let mut state = two_topics();
