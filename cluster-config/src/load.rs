@@ -11,7 +11,7 @@ use crate::key::{default_of, is_secret, is_setting, variable};
 use crate::nodes::split_address;
 use crate::origin::Origin;
 use crate::source::{FILE_VARIABLE, Setting, from_file, from_text, from_variables};
-use crate::validate::{validate, validate_instance, validate_node};
+use crate::validate::{validate, validate_instance, validate_node, validate_server};
 use crate::validate_bridges::validate_bridges;
 use crate::validate_brokers::validate_brokers;
 
@@ -130,6 +130,7 @@ pub fn load_from(
     let mut wrong = validate(&loaded.config);
     if !options.is_client {
         let is_id_set = loaded.origin("node.id") != Origin::Default;
+        wrong.extend(validate_server(&loaded.config));
         wrong.extend(validate_node(&loaded.config, is_id_set));
         wrong.extend(validate_instance(&loaded.config));
     }
@@ -350,6 +351,8 @@ mod tests {
         let open = [("TIDINGS_HTTP__ADDRESS", "0.0.0.0")];
         let text = complaint(&Options::default(), &open);
         assert!(text.contains("http.address: 0.0.0.0 is reachable from other machines"), "{text}");
+        // The image sets this address, and commands such as `tidings backup` run in it too.
+        assert!(load_from(&Options::default().for_client(), &variables(&open)).is_ok());
         let text = complaint(&Options::default(), &[("TIDINGS_HTTP__TOKEN", "short")]);
         assert!(
             text.contains("http.token: needs at least 16") && !text.contains("short"),

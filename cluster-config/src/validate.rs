@@ -46,12 +46,6 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
         format!("{} exceeds {}", show_duration(*drain_timeout), show_duration(DRAIN_TIMEOUT_MAX)),
     );
     let http = &config.http;
-    check(
-        "http.address",
-        // An instance has no API that a token would protect.
-        http.address.is_loopback() || !http.token.is_empty() || config.is_instance(),
-        format!("{} is reachable from other machines, so http.token must be set", http.address),
-    );
     for (key, token) in [("http.token", &http.token), ("client.token", &config.client.token)] {
         let wanted = format!("needs at least {TOKEN_BYTES_MIN} visible ASCII characters");
         check(key, is_token(token), wanted);
@@ -115,6 +109,18 @@ fn validate_tls(http: &HttpConfig, check: &mut impl FnMut(&'static str, bool, St
     let has_key = !http.tls_key.as_os_str().is_empty();
     check("http.tls_key", has_key || !http.has_tls(), "is needed with http.tls_cert".to_owned());
     check("http.tls_cert", http.has_tls() || !has_key, "is needed with http.tls_key".to_owned());
+}
+
+/// The rule for a process that serves HTTP. Client commands often run with a server's settings, as in its image.
+pub(crate) fn validate_server(config: &Config) -> Option<(&'static str, String)> {
+    let http = &config.http;
+    // An instance has no API that a token would protect.
+    if http.address.is_loopback() || !http.token.is_empty() || config.is_instance() {
+        return None;
+    }
+    let reason =
+        format!("{} is reachable from other machines, so http.token must be set", http.address);
+    Some(("http.address", reason))
 }
 
 /// The rules for a process that is an instance, or has the settings of one.
