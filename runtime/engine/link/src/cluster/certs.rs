@@ -24,6 +24,7 @@ use rcgen::{
 use tidings_resources::descriptors::LINKS;
 use tidings_types::id::{ClusterId, NodeId};
 use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject};
+use x509_parser::parse_x509_certificate;
 
 pub const AUTHORITY: &str = "ca.crt";
 pub const AUTHORITY_KEY: &str = "ca.key";
@@ -101,9 +102,9 @@ pub fn issue(authority_dir: &Path, node: NodeId, target_dir: &Path) -> Result<()
     write(&target_dir.join(CERTIFICATE), &certificate.pem(), 0o644)
 }
 
-/// The id of the cluster with these certificates: the first 16 bytes of the SHA-256 fingerprint of
-/// the first certificate in `ca.crt`, so that nobody has to invent an id or copy it. The text before
-/// that certificate names the id of a cluster that is older.
+/// The id of the cluster with these certificates: the first 16 bytes of the SHA-256 hash of the first
+/// public key in `ca.crt`, so that nobody has to invent an id or copy it. Renewing the authority with
+/// the same key keeps the id. The text before its certificate names the id of a cluster that is older.
 ///
 /// # Errors
 /// If there is no valid `ca.crt` in the directory.
@@ -117,7 +118,9 @@ pub fn cluster_id(dir: &Path) -> Result<ClusterId, CertsError> {
     }
     let certificate = CertificateDer::from_pem_slice(text.as_bytes())
         .map_err(|error| invalid(error.to_string()))?;
-    Ok(ClusterId::new(hash_start(&certificate)))
+    let (_, certificate) =
+        parse_x509_certificate(&certificate).map_err(|error| invalid(error.to_string()))?;
+    Ok(ClusterId::new(hash_start(&certificate.public_key().subject_public_key.data)))
 }
 
 /// The parameters of the certificate of the authority with this key. The parameters are the same for each call with
@@ -207,6 +210,18 @@ mod tests {
         assert_eq!(cluster_id(&node_dir).unwrap(), id);
         let authority = read(&node_dir.join(AUTHORITY)).unwrap();
         CertificateDer::from_pem_slice(authority.as_bytes()).unwrap();
+    }
+
+    #[test]
+    fn a_renewed_authority_keeps_the_id_of_its_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        create_authority(dir.path(), None).unwrap();
+        let id = cluster_id(dir.path()).unwrap();
+        let key = KeyPair::from_pem(&read(&dir.path().join(AUTHORITY_KEY)).unwrap()).unwrap();
+        let mut params = authority_params(&key);
+        params.not_after += VALIDITY;
+        fs::write(dir.path().join(AUTHORITY), params.self_signed(&key).unwrap().pem()).unwrap();
+        assert_eq!(cluster_id(dir.path()).unwrap(), id);
     }
 
     /// The nodes of a running cluster would no longer trust new certificates.
