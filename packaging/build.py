@@ -23,7 +23,7 @@ from tempfile import TemporaryDirectory
 ROOT = Path(__file__).resolve().parent.parent
 MANIFEST = tomllib.loads((ROOT / "Cargo.toml").read_text())
 VERSION = MANIFEST["workspace"]["package"]["version"]
-CRATE = ["--locked", "--package=tidings-cli", "--features=brokers,kafka-tls"]
+CRATE = ["--locked", "--package=tidings-cli", "--features=brokers,kafka-tls,s3"]
 # These crates are large, and no event passes through them on its way to a user's service.
 COLD_CRATES = ["admin", "analytics", "api", "backup", "checker", "client", "devtools", "launcher"]
 COLD_CRATES += ["marketplace", "notifications", "orders", "users"]

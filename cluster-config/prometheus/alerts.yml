@@ -54,3 +54,11 @@ groups:
         annotations:
           summary: "{{ $labels.service }} has given up events in the last ten minutes."
           description: "Run `tidings dead ls {{ $labels.service }}`."
+
+      # Only the node that a backup has told knows of it, and only until its restart. So Prometheus must remember.
+      - alert: TidingsBackupOverdue
+        expr: time() - (max without (instance) (max_over_time(tidings_backup_timestamp_seconds[14d])) > 0) > 26 * 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "The last backup was completed more than 26 hours ago."
+          description: "Read the log of the backup job, and run `tidings backup ls`."

@@ -92,3 +92,20 @@ tests:
             exp_annotations:
               summary: "n1 has the problem unhandled_type."
               description: "Run `tidings status`, which names the command that solves it."
+
+  - name: Backups that have stopped alert also after a restart, but a cluster without backups does not.
+    interval: 1h
+    input_series:
+      - {series: 'tidings_backup_timestamp_seconds{job="tidings",instance="n1"}', values: '0 3600 0x30'}
+      - {series: 'tidings_backup_timestamp_seconds{job="tidings",instance="n2"}', values: '0x29 108000x2'}
+      - {series: 'tidings_backup_timestamp_seconds{job="staging",instance="n1"}', values: '0x32'}
+    alert_rule_test:
+      - {eval_time: 27h, alertname: TidingsBackupOverdue, exp_alerts: []}
+      - eval_time: 28h
+        alertname: TidingsBackupOverdue
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidings}
+            exp_annotations:
+              summary: "The last backup was completed more than 26 hours ago."
+              description: "Read the log of the backup job, and run `tidings backup ls`."
+      - {eval_time: 30h, alertname: TidingsBackupOverdue, exp_alerts: []}

@@ -59,6 +59,8 @@ mod lone_node;
 mod membership;
 mod monitoring;
 mod new;
+#[cfg(feature = "s3")]
+mod object_storage;
 mod openapi;
 mod outbox;
 mod postgres;

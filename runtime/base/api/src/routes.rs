@@ -55,6 +55,8 @@ routes! {
         /// Export the erasures and revocations, which a restore of an older backup applies. A restore reads the
         /// response from a file whose name ends in `.export`.
         ExportRetractions() = GET "/v1/backup/retractions" for Admin => 200, raw BINARY;
+        /// Report that a backup is complete, which sets this node's metric `tidings_backup_timestamp_seconds`.
+        RecordBackup() = POST "/v1/backup/completions" for Admin, body Empty => 200, json EmptyResult;
         /// List the next scheduled events.
         ListScheduled() = GET "/v1/scheduled" for Viewer, query ScheduledQuery => 200, json ScheduledList;
         /// Cancel a scheduled event. An id of several topics or sources is refused. A credential finds only the events

@@ -5,8 +5,10 @@
 //! bytes, because the bytes of a longer type could otherwise pass for a shorter type.
 
 use std::cell::RefCell;
+use std::io::{self, Write};
 
 use bincode::enc::write::SizeWriter;
+use bincode::error::EncodeError;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -39,6 +41,18 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 pub fn encode_into<T: Serialize>(value: &T, buffer: &mut Vec<u8>) {
     bincode::serde::encode_into_std_write(value, buffer, bincode::config::legacy())
         .expect("our own types always encode");
+}
+
+/// Writes the bytes of [`encode`] in many small pieces, so the writer should have a buffer.
+///
+/// # Errors
+/// If the writer fails.
+pub fn write_to<T: Serialize>(value: &T, mut writer: &mut dyn Write) -> io::Result<()> {
+    match bincode::serde::encode_into_std_write(value, &mut writer, bincode::config::legacy()) {
+        Ok(_) => Ok(()),
+        Err(EncodeError::Io { inner, .. }) => Err(inner),
+        Err(error) => unreachable!("our own types always encode: {error}"),
+    }
 }
 
 /// The number of bytes that [`encode`] returns. No payload is read for this.

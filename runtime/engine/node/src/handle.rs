@@ -11,6 +11,7 @@
 
 mod answers;
 mod audit;
+pub mod backup;
 pub(crate) mod cancel;
 mod cell;
 pub mod cell_calls;
@@ -40,11 +41,10 @@ use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
 use tidings_actors::messages::pubsub_client::RETRY_INTERVAL;
 use tidings_actors::process::ProcessHandle;
 use tidings_core::Leader;
-use tidings_replica::{Replica, Stall, StateExport};
+use tidings_replica::Stall;
 use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::id::NodeId;
-use tidings_types::layout::entry::CommitMark;
 use tidings_types::limits::LEADER_WAIT_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::seam::millis;
@@ -168,45 +168,6 @@ impl NodeHandle {
         query: impl FnOnce(&StateMachine) -> T + Send + 'static,
     ) -> Result<T, CallError> {
         self.parts.replica.read_state(query).await
-    }
-
-    /// The applied state for a backup, as an encoded [`StateExport`]. `since` is the mark of an earlier export.
-    ///
-    /// # Errors
-    /// If the node has stopped or does not answer.
-    pub async fn export_state(&self, since: Option<CommitMark>) -> Result<Vec<u8>, CallError> {
-        let cluster = self.profile().cluster;
-        let wall_ms = self.wall_ms();
-        let query = move |replica: &Replica| {
-            let continues = since.is_some_and(|mark| replica.contains(mark));
-            (
-                replica.state().clone(),
-                replica.commit_mark(),
-                continues,
-                replica.store().newest().index,
-            )
-        };
-        let (state, mark, continues, last_write) =
-            self.parts.replica.inspect_replica(query).await?;
-        self.parts.storage.backups.begin(state.applied(), self.now());
-        let encode = move || {
-            let state = state.encode().into();
-            StateExport { cluster, mark, continues, last_write, wall_ms, state }.encode()
-        };
-        self.core().spawn_blocking(encode).await.map_err(|_| CallError::Stopped)
-    }
-
-    /// The erasures and revocations of the applied state, as encoded
-    /// [`Retractions`](tidings_state_machine::Retractions).
-    ///
-    /// # Errors
-    /// If the node has stopped or does not answer.
-    pub async fn export_retractions(&self) -> Result<Vec<u8>, CallError> {
-        let cluster = self.cluster_id();
-        let wall_ms = self.wall_ms();
-        let state = self.read_state(|state| Box::new(state.clone())).await?;
-        let encode = move || state.restore().retractions(cluster, wall_ms).encode();
-        self.core().spawn_blocking(encode).await.map_err(|_| CallError::Stopped)
     }
 
     /// The progress of groups on topics, all at one moment; `None` if the group does not read the topic.

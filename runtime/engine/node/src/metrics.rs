@@ -25,6 +25,7 @@ pub(crate) struct NodeMetrics {
     pub(crate) store_flush_seconds: Histogram,
     pub(crate) log_bytes: Gauge,
     pub(crate) scrubbed_at: Gauge,
+    pub(crate) backed_up_at: Gauge,
     pub(crate) scheduled_events: Gauge,
     pub(crate) dead_letters: Family<ServiceLabel, Counter>,
     pub(crate) cancelled_events: Family<ServiceLabel, Counter>,
@@ -46,6 +47,7 @@ impl NodeMetrics {
             store_flush_seconds: duration_histogram(),
             log_bytes: Gauge::default(),
             scrubbed_at: Gauge::default(),
+            backed_up_at: Gauge::default(),
             scheduled_events: Gauge::default(),
             dead_letters: Family::default(),
             cancelled_events: Family::default(),
@@ -74,6 +76,9 @@ impl NodeMetrics {
             "When all files were last checked",
             self.scrubbed_at.clone(),
         );
+        let text =
+            "When a backup last told this node that it was complete; 0 if none has since its start";
+        r.register("backup_timestamp_seconds", text, self.backed_up_at.clone());
         let text = "Events that are appended to their topic later";
         r.register("scheduled_events", text, self.scheduled_events.clone());
         r.register("dead_letters", "Events that became dead letters", self.dead_letters.clone());

@@ -58,6 +58,7 @@ handlers! {
     ExportRows: UpToDateNode, backup::rows;
     ExportEntries: UpToDateNode, backup::entries;
     ExportRetractions: UpToDateNode, backup::retractions;
+    RecordBackup: AnyNode, backup::record;
     ListScheduled: UpToDateNode, scheduled::list;
     CancelScheduled: UpToDateNode, scheduled::cancel;
     Lease: AnyNode, leases::lease;

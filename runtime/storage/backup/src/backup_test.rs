@@ -33,6 +33,9 @@ use crate::{
     Source, Survivor, add_export, create, restore,
 };
 
+#[cfg(feature = "s3")]
+mod bucket_test;
+
 const TOPIC: TopicId = TopicId::new(1);
 const NODE: NodeId = NodeId::new(1);
 const NOW: TurnTime = TurnTime { mono: Duration::ZERO, wall_ms: 1_000 };
@@ -359,6 +362,17 @@ fn each_backup_restores_its_moment_and_copies_only_new_events() {
     assert_eq!(Node::open(&new.disk).unwrap().content(), node.content());
     assert!(matches!(new.backup(&backups, KEEP_ONE), Err(BackupError::OtherCluster { .. })));
     assert_eq!(check(&backups), ["ok", "ok"]);
+}
+
+/// The old nodes would be accepted by the new cluster.
+#[test]
+fn a_restore_rejects_the_id_of_the_old_cluster() {
+    let mut node = Node::with_events();
+    let backups = MemoryDisk::new();
+    node.backup(&backups, BackupOptions::default()).unwrap();
+    let new = NewNode { cluster: node.cluster, ..new_node(&MemoryDisk::new()) };
+    let error = restore(&directory(&backups), 1, &[], new, &mut |_, _| {}).unwrap_err();
+    assert!(matches!(error, BackupError::SameCluster { .. }), "{error}");
 }
 
 #[test]

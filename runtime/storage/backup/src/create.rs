@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 
-use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, Block, ErasureFilter, Identity};
+use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, Block, ErasureFilter};
 use tidings_replica::StateExport;
 use tidings_state_machine::{StateMachine, TopicView};
 use tidings_types::id::TopicId;
@@ -18,12 +18,14 @@ use tidings_types::layout::entry::CommitMark;
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
 use crate::directory::{BackupDirectory, ManifestName};
-use crate::error::{BackupError, invalid};
+use crate::error::{BackupError, failed, invalid};
 use crate::manifest::{Manifest, hash_text};
 use crate::rows::RowCopy;
 use crate::source::{Exported, Source};
 use crate::summary::{Progress, Summary, topic_text};
 
+/// The file by which a node's data directory is recognized.
+const IDENTITY_FILE: &str = "IDENTITY";
 const PASSES_MAX: u32 = 5;
 /// The number of files after which the progress is saved. An interrupted backup is continued from there.
 const SAVE_EVERY_FILES: usize = if cfg!(test) { 2 } else { 32 };
@@ -61,7 +63,8 @@ pub fn create<S: Source>(
     options: BackupOptions,
     progress: Progress<'_>,
 ) -> Result<Created, S::Error> {
-    if Identity::read(&*directory.disk).map_err(BackupError::from)?.is_some() {
+    let files = directory.storage.list("").map_err(failed("listing", "the directory"))?;
+    if files.iter().any(|name| name == IDENTITY_FILE) {
         return Err(BackupError::IsDataDirectory.into());
     }
     let names = directory.names()?;

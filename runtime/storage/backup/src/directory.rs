@@ -1,24 +1,26 @@
 //! A directory of backups: lists, reads, checks and prunes them.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::sync::Arc;
 
-use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, Disk, ErasureFilter, small_file};
+use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, ErasureFilter, small_file};
 use tidings_state_machine::{DecodeError, StateMachine};
 use tidings_store::WriteBatch;
 
 use crate::error::{BackupError, failed};
 use crate::exports::{self, EXPORTS, Export};
 use crate::manifest::{Manifest, RowsName, hash_text};
+use crate::storage::Storage;
 use crate::summary::{Progress, Summary, topic_text};
 
 const EVENTS: &str = "events";
-const ROWS: &str = "rows";
+pub(crate) const ROWS: &str = "rows";
 const STATES: &str = "states";
 
-/// A directory with the backups of one cluster. The caller must have its lock.
+/// A directory or bucket prefix with the backups of one cluster. The caller must have its lock.
 pub struct BackupDirectory {
-    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) storage: Arc<dyn Storage>,
 }
 
 /// One backup of a directory.
@@ -41,7 +43,7 @@ impl ManifestName {
         format!("backup-{:06}.{}", self.number, if self.is_complete { "json" } else { "partial" })
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let (number, suffix) = text.strip_prefix("backup-")?.split_once('.')?;
         Some(Self { number: number.parse().ok()?, is_complete: suffix == "json" })
             .filter(|it| it.text() == text)
@@ -49,8 +51,8 @@ impl ManifestName {
 }
 
 impl BackupDirectory {
-    pub fn new(disk: Arc<dyn Disk>) -> Self {
-        Self { disk }
+    pub fn new(storage: Arc<dyn Storage>) -> Self {
+        Self { storage }
     }
 
     /// All backups, oldest first. It reads only their manifests.
@@ -125,14 +127,14 @@ impl BackupDirectory {
     /// # Errors
     /// If the directory cannot be listed.
     pub fn exports(&self) -> Result<Vec<Export>, BackupError> {
-        let mut found = exports::read_all(&*self.disk, EXPORTS)?;
-        found.extend(exports::read_all(&*self.disk, "")?);
+        let mut found = exports::read_all(&*self.storage, EXPORTS)?;
+        found.extend(exports::read_all(&*self.storage, "")?);
         Ok(found)
     }
 
     /// The names of the manifests, the oldest first.
     pub(crate) fn names(&self) -> Result<Vec<ManifestName>, BackupError> {
-        let files = self.disk.list("").map_err(failed("listing", "the directory"))?;
+        let files = self.storage.list("").map_err(failed("listing", "the directory"))?;
         let mut names: Vec<_> = files.iter().filter_map(|name| ManifestName::parse(name)).collect();
         names.sort();
         Ok(names)
@@ -209,31 +211,36 @@ impl BackupDirectory {
     }
 
     fn read(&self, number: u32, file: &str) -> Result<Vec<u8>, BackupError> {
-        let bytes = small_file::read(&*self.disk, file).map_err(failed("reading", file))?;
-        bytes.ok_or_else(|| BackupError::Corrupted {
-            number,
-            file: file.to_owned(),
-            why: "it is missing".to_owned(),
-        })
+        let corrupted = |why: String| BackupError::Corrupted { number, file: file.to_owned(), why };
+        match self.storage.read(file) {
+            Ok(Some(bytes)) => Ok(bytes),
+            Ok(None) => Err(corrupted("it is missing".to_owned())),
+            // It cannot be decrypted.
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                Err(corrupted(error.to_string()))
+            }
+            Err(error) => Err(failed("reading", file)(error)),
+        }
     }
 
     /// Whether an archive file exists with its size.
     pub(crate) fn has_events(&self, name: &ArchiveName) -> bool {
-        self.has(&format!("{EVENTS}/{name}"), name.n_bytes)
+        self.storage.has(&format!("{EVENTS}/{name}"), name.n_bytes)
     }
 
     pub(crate) fn may_have_erased_events(&self, name: ArchiveName, filter: &ErasureFilter) -> bool {
-        filter.has_topic(name.topic)
-            && filter.concerns_file(&*self.disk, &format!("{EVENTS}/{name}"))
+        if !filter.has_topic(name.topic) {
+            return false;
+        }
+        match self.storage.open(&format!("{EVENTS}/{name}")) {
+            Ok(file) => filter.concerns_file(file),
+            Err(_) => true,
+        }
     }
 
     /// Whether a file of rows exists with its size.
     pub(crate) fn has_rows(&self, name: RowsName) -> bool {
-        self.has(&format!("{ROWS}/{name}"), name.n_bytes)
-    }
-
-    fn has(&self, path: &str, n_bytes: u64) -> bool {
-        self.disk.open(path).and_then(|file| file.len_bytes()).is_ok_and(|found| found == n_bytes)
+        self.storage.has(&format!("{ROWS}/{name}"), name.n_bytes)
     }
 
     /// Writes a file of rows, and returns its name. It trusts an existing file with the same name, unless `is_full`.
@@ -248,7 +255,7 @@ impl BackupDirectory {
             self.write(ROWS, &name.to_string(), &bytes)?;
         } else {
             // A backup may have been killed between the rename and the sync.
-            self.disk.sync_dir(ROWS).map_err(failed("syncing", ROWS))?;
+            self.storage.sync(ROWS).map_err(failed("syncing", ROWS))?;
         }
         Ok(name)
     }
@@ -270,9 +277,7 @@ impl BackupDirectory {
     }
 
     fn write(&self, dir: &str, name: &str, bytes: &[u8]) -> Result<(), BackupError> {
-        let made = if dir.is_empty() { Ok(()) } else { self.disk.make_dir(dir) };
-        made.and_then(|()| small_file::replace(&*self.disk, dir, name, &[bytes]))
-            .map_err(failed("writing", name))
+        self.storage.write(dir, name, bytes).map_err(failed("writing", name))
     }
 
     /// Removes interrupted backups, the backups before the newest `n_kept` intact manifests, and then the files
@@ -292,7 +297,7 @@ impl BackupDirectory {
             }
         }
         // No crash may bring back a manifest whose files are gone.
-        self.disk.sync_dir("").map_err(failed("syncing", "the directory"))?;
+        self.storage.sync("").map_err(failed("syncing", "the directory"))?;
         // A manifest that cannot be read now may be copied back later, and may need any file.
         if !has_unknown {
             let needed: BTreeSet<&str> = kept
@@ -306,7 +311,7 @@ impl BackupDirectory {
                 name.len() == 16 && u64::from_str_radix(name, 16).is_ok()
             })?;
             if let Some(oldest) = kept.last().filter(|_| !removed.is_empty()) {
-                exports::remove_before(&*self.disk, oldest.applied)?;
+                exports::remove_before(&*self.storage, oldest.applied)?;
             }
         }
         removed.reverse();
@@ -320,7 +325,7 @@ impl BackupDirectory {
         needed: &BTreeSet<&str>,
         is_ours: impl Fn(&str) -> bool,
     ) -> Result<(), BackupError> {
-        let names = self.disk.list(dir).map_err(failed("listing", dir))?;
+        let names = self.storage.list(dir).map_err(failed("listing", dir))?;
         let is_unused = |name: &&String| {
             !needed.contains(name.as_str()) && is_ours(small_file::final_name(name).unwrap_or(name))
         };
@@ -328,6 +333,6 @@ impl BackupDirectory {
     }
 
     fn remove(&self, path: &str) -> Result<(), BackupError> {
-        small_file::remove(&*self.disk, path).map(drop).map_err(failed("removing", path))
+        self.storage.remove(path).map_err(failed("removing", path))
     }
 }

@@ -1,6 +1,7 @@
 //! Errors of backups, restores and recoveries.
 
 use std::io;
+use std::time::Duration;
 
 use thiserror::Error;
 use tidings_log::OpenError;
@@ -32,6 +33,27 @@ pub enum BackupError {
     NothingOfCluster { cluster: String },
     #[error("a later erasure cannot be applied, because stored data is invalid: {why}")]
     NotErasable { why: String },
+    #[error("the restored cluster needs a new id, but {cluster} is the id of the backup's cluster")]
+    SameCluster { cluster: String },
+    #[error("the location is not valid: {why}")]
+    InvalidLocation { why: String },
+    #[error(
+        "another backup is running, or was killed; its lock {lock} expires in {} s unless it is renewed",
+        stale_in.as_secs()
+    )]
+    Locked { lock: String, stale_in: Duration },
+    #[error("this backup paused for so long that another process has removed its lock")]
+    LockLost,
+    #[error("the server does not list an object that was just written, so it cannot be locked")]
+    ListingIsStale,
+    #[error("the key file must have exactly one line that begins with AGE-SECRET-KEY")]
+    InvalidKey,
+    #[error("the backups are encrypted")]
+    KeyNeeded,
+    #[error("the backups are encrypted with another key")]
+    WrongKey,
+    #[error("the backups are not encrypted")]
+    NotEncrypted,
     #[error("the directory is the data directory of a node")]
     IsDataDirectory,
     #[error(

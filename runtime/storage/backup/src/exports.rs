@@ -2,15 +2,15 @@
 //!
 //! They are in a folder with a lock of its own, so that an export need not wait for a running backup.
 
-use tidings_log::{Disk, small_file};
 use tidings_state_machine::Retractions;
 use tidings_types::offset::LogIndex;
 
 use crate::error::{BackupError, failed, invalid};
+use crate::storage::{Storage, path_of};
 
 /// The folder of the exports in a directory of backups.
 pub const EXPORTS: &str = "exports";
-const SUFFIX: &str = ".export";
+pub(crate) const SUFFIX: &str = ".export";
 
 /// One file of a folder with exports.
 #[derive(Debug)]
@@ -25,26 +25,26 @@ pub struct Export {
 ///
 /// # Errors
 /// If the response is invalid, the folder has exports of another cluster, or it cannot be written.
-pub fn add_export(disk: &dyn Disk, bytes: &[u8]) -> Result<Retractions, BackupError> {
+pub fn add_export(storage: &dyn Storage, bytes: &[u8]) -> Result<Retractions, BackupError> {
     let new = Retractions::decode(bytes).map_err(invalid)?;
-    let mut others = read_all(disk, "")?.into_iter().filter_map(|export| export.content.ok());
+    let mut others = read_all(storage, "")?.into_iter().filter_map(|export| export.content.ok());
     if let Some(other) = others.find(|other| other.cluster != new.cluster) {
         return Err(BackupError::OtherCluster { found: other.cluster, asked: new.cluster });
     }
     let name = format!("{:020}{SUFFIX}", new.applied.get());
-    small_file::replace(disk, "", &name, &[bytes]).map_err(failed("writing", &name))?;
-    remove_redundant(disk)?;
+    storage.write("", &name, bytes).map_err(failed("writing", &name))?;
+    remove_redundant(storage)?;
     Ok(new)
 }
 
 /// The exports in a folder of a directory.
-pub(crate) fn read_all(disk: &dyn Disk, folder: &str) -> Result<Vec<Export>, BackupError> {
-    let names = disk.list(folder).map_err(failed("listing", "the exports"))?;
+pub(crate) fn read_all(storage: &dyn Storage, folder: &str) -> Result<Vec<Export>, BackupError> {
+    let names = storage.list(folder).map_err(failed("listing", "the exports"))?;
     let mut exports = Vec::new();
     for name in names.into_iter().filter(|name| name.ends_with(SUFFIX)) {
-        let file = if folder.is_empty() { name } else { format!("{folder}/{name}") };
+        let file = path_of(folder, &name);
         let corrupted = |why: String| BackupError::CorruptedExport { file: file.clone(), why };
-        let content = match small_file::read(disk, &file) {
+        let content = match storage.read(&file) {
             Ok(Some(bytes)) => Retractions::decode(&bytes).map_err(|it| corrupted(it.to_string())),
             // A newer export has just replaced it.
             Ok(None) => continue,
@@ -56,10 +56,10 @@ pub(crate) fn read_all(disk: &dyn Disk, folder: &str) -> Result<Vec<Export>, Bac
 }
 
 /// Removes the exports of a directory of backups that are older than this entry.
-pub(crate) fn remove_before(disk: &dyn Disk, index: LogIndex) -> Result<(), BackupError> {
-    for Export { file, content } in read_all(disk, EXPORTS)? {
+pub(crate) fn remove_before(storage: &dyn Storage, index: LogIndex) -> Result<(), BackupError> {
+    for Export { file, content } in read_all(storage, EXPORTS)? {
         if content.is_ok_and(|retractions| retractions.applied < index) {
-            small_file::remove(disk, &file).map_err(failed("removing", &file))?;
+            storage.remove(&file).map_err(failed("removing", &file))?;
         }
     }
     Ok(())
@@ -67,16 +67,16 @@ pub(crate) fn remove_before(disk: &dyn Disk, index: LogIndex) -> Result<(), Back
 
 /// Removes the redundant exports. An export is redundant if each of its erasures is also in the export before it or in
 /// the export after it.
-fn remove_redundant(disk: &dyn Disk) -> Result<(), BackupError> {
+fn remove_redundant(storage: &dyn Storage) -> Result<(), BackupError> {
     let mut intact = Vec::new();
-    for Export { file, content } in read_all(disk, "")? {
+    for Export { file, content } in read_all(storage, "")? {
         intact.extend(content.ok().map(|retractions| (file, retractions)));
     }
     intact.sort_by_key(|(_, retractions)| (retractions.applied, retractions.wall_ms));
     let mut covered = LogIndex::ZERO;
     for ((file, export), (_, next)) in intact.iter().zip(intact.iter().skip(1)) {
         if next.last_forgotten <= covered.max(export.last_forgotten) {
-            small_file::remove(disk, file).map_err(failed("removing", file))?;
+            storage.remove(file).map_err(failed("removing", file))?;
         } else {
             covered = export.applied;
         }

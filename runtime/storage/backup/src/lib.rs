@@ -10,11 +10,14 @@
 //!   exports/…            the erasures and revocations between backups
 //! ```
 //!
-//! Files are never changed, so ordinary tools can copy the directory. The crate has no clock and no network: it
-//! reads through a [`Source`], and writes through a [`Disk`](tidings_log::Disk).
+//! Files are never changed, so ordinary tools can copy the directory. A backup reads through a [`Source`], and
+//! writes through a [`Storage`]. Any [`Disk`](tidings_log::Disk) is one; the feature `s3` adds object storage and
+//! encryption.
 
 // In reading order; each module uses only the modules above it.
 mod error;
+
+mod storage;
 
 mod summary;
 
@@ -23,6 +26,14 @@ mod manifest;
 mod exports;
 
 mod directory;
+
+mod samples;
+
+#[cfg(feature = "s3")]
+mod encrypted;
+
+#[cfg(feature = "s3")]
+mod bucket;
 
 mod source;
 
@@ -41,12 +52,18 @@ mod recover;
 #[cfg(test)]
 mod backup_test;
 
+#[cfg(feature = "s3")]
+pub use bucket::Bucket;
 pub use create::{BackupOptions, Created, create};
 pub use directory::{BackupDirectory, Listed};
+#[cfg(feature = "s3")]
+pub use encrypted::Encrypted;
 pub use error::BackupError;
 pub use exports::{EXPORTS, Export, add_export};
 pub use recover::Survivor;
 pub use restore::{NewNode, Restored, restore};
 pub use retract::Retracted;
+pub use samples::check_unencrypted;
 pub use source::{Exported, Source};
+pub use storage::{SeekableFile, Storage};
 pub use summary::{Progress, Summary};

@@ -96,6 +96,9 @@ pub fn restore(
     progress: Progress<'_>,
 ) -> Result<Restored, BackupError> {
     let manifest = directory.complete(number)?;
+    if new.cluster.to_string() == manifest.cluster {
+        return Err(BackupError::SameCluster { cluster: manifest.cluster });
+    }
     let state = directory.read_state(number, &manifest)?;
     let mut later = Later::new(manifest.cluster.clone(), manifest.applied, manifest.time_ms);
     later.search(directory)?;

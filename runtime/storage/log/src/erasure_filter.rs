@@ -1,6 +1,7 @@
 //! The filter that turns erased events into gaps.
 
 use std::collections::BTreeMap;
+use std::io::{Read, Seek, SeekFrom};
 use std::sync::Arc;
 
 use tidings_types::erasure::Erasure;
@@ -8,7 +9,6 @@ use tidings_types::id::TopicId;
 use tidings_types::offset::LogIndex;
 
 use crate::block::Block;
-use crate::disk::Disk;
 use crate::key_list::KeyList;
 
 /// A set of erasures. An event costs one lookup, however many there are, and a block that no erasure can
@@ -46,9 +46,15 @@ impl ErasureFilter {
         self.through(topic) > LogIndex::ZERO
     }
 
-    /// Whether the archive file at this path can have an erased key. It reads only the file's list of keys.
-    pub fn concerns_file(&self, disk: &dyn Disk, path: &str) -> bool {
-        KeyList::read(disk, path).is_none_or(|keys| self.concerns_keys(&keys))
+    /// Whether an archive file can have an erased key. It reads only the file's list of keys.
+    pub fn concerns_file(&self, mut file: impl Read + Seek) -> bool {
+        let keys = KeyList::from_end(|n_bytes| {
+            file.seek(SeekFrom::End(-i64::try_from(n_bytes).ok()?)).ok()?;
+            let mut bytes = vec![0; n_bytes as usize];
+            file.read_exact(&mut bytes).ok()?;
+            Some(bytes)
+        });
+        keys.is_none_or(|keys| self.concerns_keys(&keys))
     }
 
     pub(crate) fn concerns_keys(&self, keys: &KeyList) -> bool {

@@ -31,11 +31,15 @@ impl KeyList {
     pub(crate) fn read(disk: &dyn Disk, path: &str) -> Option<Self> {
         let file = disk.open(path).ok()?;
         let end = file.len_bytes().ok()?;
-        let last_bytes = |n_bytes: u64| {
+        Self::from_end(|n_bytes| {
             let at = end.checked_sub(n_bytes)?;
             let mut bytes = vec![0; n_bytes as usize];
             file.read_at(&mut bytes, at).ok().map(|_| bytes)
-        };
+        })
+    }
+
+    /// The same with a function that reads the last bytes of the file.
+    pub(crate) fn from_end(mut last_bytes: impl FnMut(u64) -> Option<Vec<u8>>) -> Option<Self> {
         let n_keys = u32::from_le_bytes(*last_bytes(8)?.first_chunk()?);
         let bytes = last_bytes(4 * u64::from(n_keys) + 8)?;
         let (checked, crc) = bytes.split_last_chunk()?;

@@ -12,6 +12,7 @@ mod entries;
 
 mod cluster_flags;
 
+mod backup_location;
 mod backup_text;
 
 mod retracted;

@@ -12,7 +12,7 @@ const RECORDS_MAX: usize = 400;
 /// The most changes in that list. More of them would push the other incidents off the page.
 const CHANGES_MAX: usize = 20;
 /// Routine work disturbs no delivery, so it appears only in the audit topic.
-const ROUTINE: [Route; 11] = [
+const ROUTINE: [Route; 12] = [
     Route::CreateTopic,
     Route::CreateCredential,
     Route::RegisterSchema,
@@ -21,6 +21,7 @@ const ROUTINE: [Route; 11] = [
     Route::ExportRows,
     Route::ExportEntries,
     Route::ExportRetractions,
+    Route::RecordBackup,
     Route::SetSchedule,
     Route::RunSchedule,
     Route::AdvanceTime,

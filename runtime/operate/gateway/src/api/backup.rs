@@ -3,21 +3,27 @@
 //! The node keeps nothing between requests, so a backup can go on at another node, and a slow or dead client
 //! holds back nothing.
 
-use axum::http::header::CONTENT_TYPE;
+use std::convert::Infallible;
+
+use axum::body::Body;
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::poll_fn;
 use tidings_api::error_codes;
 use tidings_api::routes::{
-    ExportEntries, ExportEvents, ExportRetractions, ExportRows, ExportState,
+    ExportEntries, ExportEvents, ExportRetractions, ExportRows, ExportState, RecordBackup,
 };
-use tidings_api::{BINARY, ExportStateQuery};
+use tidings_api::{BINARY, Empty, EmptyResult, ExportStateQuery};
+use tidings_node::handle::backup::StateStream;
 use tidings_types::id::TopicId;
 use tidings_types::layout::entry::Checksum;
 use tidings_types::layout::entry::CommitMark;
 use tidings_types::offset::{LogIndex, Offset};
 
-use crate::api::{Api, ApiResult, Call, cleared};
+use crate::api::{Api, ApiResult, Call, cleared, ok};
 use crate::identity::Clearance;
 use crate::problem::Problem;
 
@@ -26,7 +32,17 @@ pub(crate) async fn state(api: Api, call: Call<ExportState>) -> ApiResult {
     let ExportStateQuery { index, timeline } = call.query;
     let timeline = timeline.map(Checksum::new);
     let since = index.map(|index| CommitMark { index: LogIndex::new(index), timeline });
-    binary(clearance, api.handle().export_state(since).await?.into())
+    let StateStream { n_bytes, mut chunks } = api.handle().export_state(since).await?;
+    let body = Body::from_stream(poll_fn(move |cx| chunks.poll_recv(cx)).map(Ok::<_, Infallible>));
+    // With the length, the client cannot take an interrupted export for a complete one.
+    let headers = [(CONTENT_TYPE, BINARY.to_owned()), (CONTENT_LENGTH, n_bytes.to_string())];
+    cleared(clearance, (headers, body))
+}
+
+pub(crate) async fn record(api: Api, call: Call<RecordBackup>) -> ApiResult<EmptyResult> {
+    let Empty {} = api.read_json(call.request).await?;
+    api.handle().record_backup();
+    ok(&EmptyResult {})
 }
 
 pub(crate) async fn events(api: Api, call: Call<ExportEvents>) -> ApiResult {

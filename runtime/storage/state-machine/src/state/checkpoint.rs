@@ -4,6 +4,7 @@
 //! bytes, so the hash of the bytes is the digest of the state. Derived fields are not stored but
 //! rebuilt. Decoding validates everything that applying entries relies on.
 
+use std::io::{self, Write};
 use std::sync::Arc;
 
 use thiserror::Error;
@@ -141,6 +142,19 @@ impl CheckpointState {
     /// See [`StateMachine::encode`].
     pub fn encode(&self) -> Vec<u8> {
         self.0.encode()
+    }
+
+    /// The number of bytes that [`Self::encode`] returns.
+    pub fn encoded_bytes(&self) -> usize {
+        codec::encoded_bytes(&(MAGIC, &*self.0))
+    }
+
+    /// Writes the bytes of [`Self::encode`], without holding them in memory.
+    ///
+    /// # Errors
+    /// If the writer fails.
+    pub fn write_to(&self, writer: &mut dyn Write) -> io::Result<()> {
+        codec::write_to(&(MAGIC, &*self.0), writer)
     }
 
     /// See [`StateMachine::digest`].

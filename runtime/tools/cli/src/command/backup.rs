@@ -1,4 +1,4 @@
-//! `tidings backup`: copies a running cluster into a directory, and lists, checks and restores the backups there.
+//! `tidings backup`: copies a running cluster into a directory or a bucket, and lists, checks and restores the backups there.
 
 use std::num::NonZeroUsize;
 use std::ops::{Range, RangeInclusive};
@@ -13,10 +13,11 @@ use serde::Serialize;
 use serde_json::json;
 use tidings::api::error_codes::LOG_UNREADABLE;
 use tidings::api::routes::{
-    ExportEntries, ExportEvents, ExportRetractions, ExportRows, ExportState,
+    ExportEntries, ExportEvents, ExportRetractions, ExportRows, ExportState, RecordBackup,
 };
 use tidings::api::{
-    ExportEntriesQuery, ExportEventsQuery, ExportRowsQuery, ExportStateQuery, Request, time_text,
+    Empty, ExportEntriesQuery, ExportEventsQuery, ExportRowsQuery, ExportStateQuery, Request,
+    time_text,
 };
 use tidings_backup::{
     BackupError, BackupOptions, EXPORTS, Exported, Listed, Source, Summary, add_export, create,
@@ -24,33 +25,37 @@ use tidings_backup::{
 use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_command::output::{count, count_noun, shell_quote};
+use tidings_command::output::{count, count_noun};
 use tidings_config::quantity::{parse_size, show_rounded_size};
-use tidings_log::RealDisk;
 use tidings_types::id::{ClusterId, TopicId};
 use tidings_types::layout::entry::CommitMark;
 use tidings_types::offset::{LogIndex, Offset};
 use tokio::runtime::Runtime;
 
-use crate::command::backup_text::{backups_in, failure, summary_text, with_bar};
+use crate::command::backup_location::{Access, KeyFlag};
+use crate::command::backup_text::{failure, summary_text, with_bar};
 use crate::command::restore;
 
 /// The time for which a request is repeated, so that a backup outlasts an election, a repair or the restart of a node.
 const RETRY_FOR: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Copy a running cluster into a directory; list, check and restore backups
+/// Copy a running cluster into a directory or an S3 bucket; list, check and restore backups
 ///
 /// A backup has every event that was acknowledged before it began, with the positions of services, dead letters,
 /// scheduled events, keyed state and credentials. It copies only the events that the directory does not have yet.
+///
+/// Each DIR can also be s3://BUCKET/PREFIX. The usual AWS_ variables set the credentials, the region and the endpoint.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(crate) struct Args {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Directory with the backups of this cluster; created if it does not exist
+    /// Directory or s3:// URL with the backups of this cluster; created if it does not exist
     #[arg(required = true)]
     dir: Option<PathBuf>,
+    #[command(flatten)]
+    key: KeyFlag,
     /// Afterwards, remove all but this many backups
     #[arg(long, value_name = "N")]
     keep: Option<NonZeroUsize>,
@@ -75,10 +80,14 @@ enum Command {
     /// List the backups in a directory
     Ls {
         dir: PathBuf,
+        #[command(flatten)]
+        key: KeyFlag,
     },
     /// Read every byte of the backups in a directory; exit with 1 if one is corrupted or none is complete
     Check {
         dir: PathBuf,
+        #[command(flatten)]
+        key: KeyFlag,
     },
     Restore(restore::Args),
     /// Save the erasures and revocations so far, so that a restore of an older backup does not undo them
@@ -87,20 +96,22 @@ enum Command {
     Export {
         /// Directory with the backups of this cluster, or any directory for `tidings backup restore --exports`
         dir: PathBuf,
+        #[command(flatten)]
+        key: KeyFlag,
     },
 }
 
 pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let dir = match args.command {
-        Some(Command::Ls { dir }) => return list(context, &dir, false),
-        Some(Command::Check { dir }) => return list(context, &dir, true),
+        Some(Command::Ls { dir, key }) => return list(context, &dir, &key, false),
+        Some(Command::Check { dir, key }) => return list(context, &dir, &key, true),
         Some(Command::Restore(args)) => return restore::run(context, args),
-        Some(Command::Export { dir }) => return export(context, &dir),
+        Some(Command::Export { dir, key }) => return export(context, &dir, &key),
         None => args.dir.expect("it is required without a subcommand"),
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut source = Cluster { client: context.client()?, runtime, rate: args.rate, next_at: None };
-    let backups = backups_in(&dir, RealDisk::open(&dir))?;
+    let backups = args.key.backups(&dir, Access::AddBackup)?;
     let output = &context.output;
     let options = BackupOptions { is_full: args.full, n_kept: args.keep };
     let created = with_bar(output, |progress| create(&backups, &mut source, options, progress))
@@ -108,6 +119,10 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
             Failure::Backup(error) => failure(&dir, &error),
             Failure::Client(error) => error.into(),
         })?;
+    let recorded = source.runtime.block_on(source.client.call(RecordBackup::request(&Empty {})));
+    if let Err(error) = recorded {
+        output.warn(&format!("the backup is complete, but its metric is not updated: {error}"));
+    }
     let number = created.number;
     let time = time_text(created.time_ms);
     let result = json!({
@@ -119,19 +134,16 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
     })?;
     let removed = count_noun(created.removed.len() as u64, "older backup");
     output.hint(&format!("copied {}, removed {removed}", show_rounded_size(created.copied_bytes)));
-    output
-        .next_here(&[&format!("tidings backup check {}", shell_quote(&dir.display().to_string()))]);
+    output.next_here(&[&format!("tidings backup check {}", args.key.arguments(&dir))]);
     Ok(())
 }
 
-fn export(context: &Context, dir: &Path) -> Result<(), CliError> {
+fn export(context: &Context, dir: &Path, key: &KeyFlag) -> Result<(), CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut source = Cluster { client: context.client()?, runtime, rate: 0, next_at: None };
     let bytes = source.get(&ExportRetractions::request())?;
     let folder = dir.join(EXPORTS);
-    let added = RealDisk::open(&folder)
-        .map_err(BackupError::from)
-        .and_then(|disk| add_export(&disk, &bytes));
+    let added = add_export(&*key.open(&folder, Access::AddExport)?, &bytes);
     let exported = added.map_err(|error| failure(&folder, &error))?;
     let time = time_text(exported.wall_ms);
     let n_erasures = exported.n_erasures();
@@ -154,15 +166,16 @@ fn export(context: &Context, dir: &Path) -> Result<(), CliError> {
 #[derive(Serialize)]
 struct Row {
     backup: u32,
-    /// The state of the backup: `complete`, `intact` after a check, `interrupted` or `corrupted`.
+    /// The state of the backup: `complete`, `intact` after a check, `interrupted`, `corrupted`,
+    /// `unreadable` or `other_version`.
     state: &'static str,
     time: Option<String>,
     content: Option<Summary>,
     error: Option<String>,
 }
 
-fn list(context: &Context, dir: &Path, is_check: bool) -> Result<(), CliError> {
-    let backups = backups_in(dir, RealDisk::open_read_only(dir))?;
+fn list(context: &Context, dir: &Path, key: &KeyFlag, is_check: bool) -> Result<(), CliError> {
+    let backups = key.backups(dir, Access::Read)?;
     let output = &context.output;
     let listed = if is_check {
         with_bar(output, |progress| backups.check(progress))
@@ -184,6 +197,7 @@ fn list(context: &Context, dir: &Path, is_check: bool) -> Result<(), CliError> {
             let state = match error {
                 BackupError::Interrupted { .. } => "interrupted",
                 BackupError::Version { .. } => "other_version",
+                BackupError::Io { .. } => "unreadable",
                 _ => "corrupted",
             };
             Row { backup, state, time: None, content: None, error: Some(error.to_string()) }
@@ -208,6 +222,7 @@ fn list(context: &Context, dir: &Path, is_check: bool) -> Result<(), CliError> {
             "corrupted",
             "copy the file back from another copy of the directory, or make a backup with --full",
         ),
+        ("unreadable", "check the disk, or the connection and the permissions of the bucket"),
         ("other_version", "keep that backup; the release that has written it can read it"),
     ] {
         let errors: Vec<_> = rows
@@ -228,10 +243,7 @@ fn list(context: &Context, dir: &Path, is_check: bool) -> Result<(), CliError> {
         let time = time_text(newest_ms);
         output.hint(&format!("the newest export of erasures and revocations is of {time}"));
     }
-    output.next_here(&[&format!(
-        "tidings backup restore {} --data NEW",
-        shell_quote(&dir.display().to_string())
-    )]);
+    output.next_here(&[&format!("tidings backup restore {} --data NEW", key.arguments(dir))]);
     Ok(())
 }
 

@@ -1,14 +1,12 @@
 //! The words, errors and progress bars that `backup`, `backup restore` and `node recover` share.
 
 use std::path::Path;
-use std::sync::Arc;
 
-use tidings_backup::{BackupDirectory, BackupError, Progress, Summary};
+use tidings_backup::{BackupError, Progress, Summary};
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
 use tidings_command::progress;
 use tidings_config::quantity::show_rounded_size;
-use tidings_log::{OpenError, RealDisk};
 
 /// The content of a backup or a survivor in one line.
 pub(crate) fn summary_text(summary: &Summary) -> String {
@@ -45,26 +43,6 @@ pub(crate) fn with_bar<T>(output: &Output, work: impl FnOnce(Progress<'_>) -> T)
     result
 }
 
-/// Takes the result of locking a directory of backups.
-pub(crate) fn backups_in(
-    dir: &Path,
-    disk: Result<RealDisk, OpenError>,
-) -> Result<BackupDirectory, CliError> {
-    match disk {
-        Ok(disk) => Ok(BackupDirectory::new(Arc::new(disk))),
-        Err(OpenError::InUse { .. }) => Err(CliError::Node {
-            exit: 1,
-            code: "T0622",
-            what: format!(
-                "{} is in use by another backup, a check, a restore or a node",
-                dir.display()
-            ),
-            help: "wait until that process has ended, or choose another directory".to_owned(),
-        }),
-        Err(error) => Err(failure(dir, &error.into())),
-    }
-}
-
 /// The error for work on this directory.
 pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
     let help = match error {
@@ -83,6 +61,26 @@ pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
         }
         BackupError::CorruptedExport { .. } => {
             "copy the file back from another copy of the directory"
+        }
+        BackupError::SameCluster { .. } => {
+            "leave out --cluster, or create an id with `openssl rand -hex 16`"
+        }
+        BackupError::InvalidLocation { .. } => {
+            "write s3://BUCKET/PREFIX, and check the AWS_ variables"
+        }
+        BackupError::Locked { .. } => {
+            "try again later; if no backup is running, you can also delete that object"
+        }
+        BackupError::LockLost => "try again; earlier backups are unchanged",
+        BackupError::ListingIsStale => {
+            "use a server with strongly consistent listings, or back up to a directory"
+        }
+        BackupError::InvalidKey => "create one with `age-keygen -o FILE`",
+        BackupError::KeyNeeded | BackupError::WrongKey => {
+            "pass their key with --key-file; to change the key, back up to a new location"
+        }
+        BackupError::NotEncrypted => {
+            "leave out --key-file, or start encrypted backups in a new location"
         }
         BackupError::TooSlow { .. } => "raise --rate, or give that topic a longer retention",
         BackupError::RowsTooSlow => "try again with a higher --rate",

@@ -127,7 +127,7 @@ fn dirs_on_this_machine(context: &Context) -> Result<Vec<PathBuf>, CliError> {
     Ok(if found.is_empty() { vec![own] } else { found.into_iter().collect() })
 }
 
-fn parse_cluster(text: &str) -> Result<ClusterId, String> {
+pub(crate) fn parse_cluster(text: &str) -> Result<ClusterId, String> {
     let id = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32);
     id.map(|id| ClusterId::new(id.to_be_bytes()))
         .ok_or("it must be 32 hexadecimal digits".to_owned())

@@ -20,11 +20,13 @@ use crate::command::backup_text::{failure, with_bar};
 const HARMLESS: [&str; 2] = ["lost+found", "LOCK"];
 
 /// Lets `fill` turn an empty directory into the directory of a new cluster's only node, and returns the id of that
-/// cluster. If that fails, the directory is emptied again. `source` is the directory that `fill` reads.
+/// cluster. If that fails, the directory is emptied again. `source` is the directory that `fill` reads. Without
+/// `cluster`, the id is random.
 pub(crate) fn create<T>(
     context: &Context,
     source: &Path,
     dir: &Path,
+    cluster: Option<ClusterId>,
     fill: impl FnOnce(NewNode, Progress<'_>) -> Result<T, BackupError>,
 ) -> Result<(ClusterId, T), CliError> {
     if !entries(dir)?.is_empty() {
@@ -35,9 +37,9 @@ pub(crate) fn create<T>(
     }
     let node = context.load()?.config.node.id;
     let disk = Arc::new(RealDisk::open(dir).map_err(|error| failure(dir, &error.into()))?);
-    let mut cluster = [0; 16];
-    getrandom::fill(&mut cluster).map_err(std::io::Error::from)?;
-    let cluster = ClusterId::new(cluster);
+    let mut random = [0; 16];
+    getrandom::fill(&mut random).map_err(std::io::Error::from)?;
+    let cluster = cluster.unwrap_or(ClusterId::new(random));
     let wall_ms = std::time::UNIX_EPOCH.elapsed().map_or(0, millis);
     let new = NewNode { disk, cluster, node, options: LogOptions::default(), wall_ms };
     with_bar(&context.output, |progress| fill(new, progress))

@@ -12,6 +12,7 @@ use tidings_command::error::CliError;
 use tidings_command::output::{count, shell_quote, table};
 use tidings_log::RealDisk;
 
+use crate::command::backup_location::KeyFlag;
 use crate::command::backup_text::{failure, summary_text};
 use crate::command::{new_directory, retracted};
 
@@ -33,11 +34,13 @@ pub(crate) struct Args {
     /// A directory with exports or backups, for the erasures and revocations that the survivor has missed; can be repeated
     #[arg(long, value_name = "DIR")]
     exports: Vec<PathBuf>,
+    #[command(flatten)]
+    key: KeyFlag,
 }
 
 pub(crate) fn run(
     context: &Context,
-    Args { survivor: dir, data, dry_run, exports }: Args,
+    Args { survivor: dir, data, dry_run, exports, key }: Args,
 ) -> Result<(), CliError> {
     let opened = RealDisk::open_read_only(&dir)
         .map_err(Into::into)
@@ -50,9 +53,9 @@ pub(crate) fn run(
                 .to_owned();
         return Err(CliError::Usage { what, help: "choose another --data" });
     }
-    let others = retracted::open_others(&exports, &dir)?;
+    let others = retracted::open_others(&exports, &dir, &key)?;
     let recover = |data| {
-        new_directory::create(context, &dir, data, |new, progress| {
+        new_directory::create(context, &dir, data, None, |new, progress| {
             survivor.recover(&others, new, progress)
         })
     };

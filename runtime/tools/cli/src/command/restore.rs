@@ -7,9 +7,11 @@ use tidings::api::time_text;
 use tidings_backup::{Restored, restore};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_log::RealDisk;
+use tidings_types::id::ClusterId;
 
-use crate::command::backup_text::{backups_in, failure, summary_text};
+use crate::command::backup_location::{Access, KeyFlag};
+use crate::command::backup_text::{failure, summary_text};
+use crate::command::certs::parse_cluster;
 use crate::command::{new_directory, retracted};
 
 /// Make the data directory of a new cluster from a backup
@@ -18,7 +20,7 @@ use crate::command::{new_directory, retracted};
 /// The erasures and revocations of newer backups and of exports stay in force.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Directory that `tidings backup` has written
+    /// Directory or s3:// URL that `tidings backup` has written
     dir: PathBuf,
     /// The new data directory, which must be empty
     #[arg(long, value_name = "NEW")]
@@ -29,18 +31,23 @@ pub(crate) struct Args {
     /// A further directory with exports or newer backups, whose erasures and revocations apply; can be repeated
     #[arg(long, value_name = "DIR")]
     exports: Vec<PathBuf>,
+    /// Id of the new cluster, which no cluster may have had before; by default a random one
+    #[arg(long, value_name = "ID", value_parser = parse_cluster)]
+    cluster: Option<ClusterId>,
+    #[command(flatten)]
+    key: KeyFlag,
 }
 
 pub(crate) fn run(
     context: &Context,
-    Args { dir, data, backup, exports }: Args,
+    Args { dir, data, backup, exports, cluster, key }: Args,
 ) -> Result<(), CliError> {
-    let backups = backups_in(&dir, RealDisk::open_read_only(&dir))?;
+    let backups = key.backups(&dir, Access::Read)?;
     let number =
         backup.map_or_else(|| backups.newest(), Ok).map_err(|error| failure(&dir, &error))?;
-    let others = retracted::open_others(&exports, &dir)?;
+    let others = retracted::open_others(&exports, &dir, &key)?;
     let (cluster, Restored { time_ms, summary, retracted, cell }) =
-        new_directory::create(context, &dir, &data, |new, progress| {
+        new_directory::create(context, &dir, &data, cluster, |new, progress| {
             restore(&backups, number, &others, new, progress)
         })?;
     let time = time_text(time_ms);

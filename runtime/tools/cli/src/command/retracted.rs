@@ -7,19 +7,23 @@ use tidings::api::time_text;
 use tidings_backup::{BackupDirectory, Retracted};
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun};
-use tidings_log::RealDisk;
 
-use crate::command::backup_text::{backups_in, known_until_text};
+use crate::command::backup_location::{Access, KeyFlag};
+use crate::command::backup_text::known_until_text;
 
 /// Opens the directories of `--exports`, except for the directory that the command has locked already.
-pub(crate) fn open_others(dirs: &[PathBuf], own: &Path) -> Result<Vec<BackupDirectory>, CliError> {
+pub(crate) fn open_others(
+    dirs: &[PathBuf],
+    own: &Path,
+    key: &KeyFlag,
+) -> Result<Vec<BackupDirectory>, CliError> {
     let resolve = |dir: &Path| dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
     let mut seen = vec![resolve(own)];
     let mut opened = Vec::new();
     for dir in dirs {
         let resolved = resolve(dir);
         if !seen.contains(&resolved) {
-            opened.push(backups_in(dir, RealDisk::open_read_only(dir))?);
+            opened.push(key.backups(dir, Access::Read)?);
             seen.push(resolved);
         }
     }

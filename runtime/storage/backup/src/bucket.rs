@@ -1,0 +1,250 @@
+//! Backups in S3, or in any object storage with its API.
+//!
+//! A writer needs a lock, because its pruning would delete the files of another backup that has no manifest yet. Some
+//! servers ignore conditional puts, so the lock uses only listings: a writer creates `locks/RANDOM`, and then gives up
+//! if it sees another fresh lock. Of two writers, at least the later one sees the other.
+//!
+//! A writer replaces its lock every minute. Only the server's clock decides that a lock is stale, and whoever finds a
+//! stale lock removes it, so a writer that was suspended notices its loss before it changes anything else.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::path::Path;
+use object_store::{
+    ClientConfigKey, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload, RetryConfig,
+    WriteMultipart,
+};
+use parking_lot::Mutex;
+use tidings_types::seam::Clock;
+use tokio::runtime::Runtime;
+
+use crate::error::{BackupError, failed};
+use crate::storage::{RangeReader, SeekableFile, Storage, path_of};
+
+const LOCKS: &str = "locks";
+/// The size of a part. Larger files are uploaded in parts, each with its own timeout and retries.
+const PART_BYTES: usize = 32 << 20;
+const REQUEST_TIMEOUT: &str = "2m";
+const RETRY_FOR: Duration = Duration::from_secs(60);
+
+/// When a lock is renewed, and when it is stale. A request with all its retries must fit between the two.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LockTimes {
+    pub(crate) renew_after: Duration,
+    pub(crate) stale_after: Duration,
+}
+
+impl Default for LockTimes {
+    fn default() -> Self {
+        Self { renew_after: Duration::from_secs(60), stale_after: Duration::from_secs(300) }
+    }
+}
+
+/// The objects below a prefix of a bucket. Its methods block, so they must not be called from async code.
+pub struct Bucket {
+    store: Arc<dyn ObjectStore>,
+    prefix: Path,
+    runtime: Runtime,
+    clock: Arc<dyn Clock>,
+    times: LockTimes,
+    /// `None` until [`Bucket::lock`] succeeds.
+    lock: Mutex<Option<Lock>>,
+}
+
+struct Lock {
+    object: Path,
+    /// The monotonic time before its request.
+    written_at: Duration,
+}
+
+impl Bucket {
+    /// Opens `s3://BUCKET/PREFIX` for reading. The credentials, the region and the endpoint come from the usual `AWS_`
+    /// variables, or from the identity of the pod or the machine.
+    ///
+    /// # Errors
+    /// If the URL or a variable is invalid. No request is sent yet.
+    pub fn open(url: &str, clock: Arc<dyn Clock>) -> Result<Self, BackupError> {
+        let invalid = |why: String| BackupError::InvalidLocation { why };
+        let location = url.strip_prefix("s3://").unwrap_or_default();
+        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
+        if bucket.is_empty() {
+            return Err(invalid("it names no bucket".to_owned()));
+        }
+        let prefix = Path::parse(prefix).map_err(|error| invalid(error.to_string()))?;
+        let store = AmazonS3Builder::from_env()
+            .with_bucket_name(bucket)
+            .with_retry(RetryConfig { retry_timeout: RETRY_FOR, ..RetryConfig::default() })
+            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), REQUEST_TIMEOUT)
+            // Not every server supports it.
+            .with_disable_bulk_delete(true)
+            .build()
+            .map_err(|error| invalid(error.to_string()))?;
+        Self::new(Arc::new(store), prefix, clock, LockTimes::default())
+    }
+
+    pub(crate) fn new(
+        store: Arc<dyn ObjectStore>,
+        prefix: Path,
+        clock: Arc<dyn Clock>,
+        times: LockTimes,
+    ) -> Result<Self, BackupError> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(failed("starting", "the S3 client"))?;
+        Ok(Self { store, prefix, runtime, clock, times, lock: Mutex::new(None) })
+    }
+
+    /// Allows writes until the bucket is dropped.
+    ///
+    /// # Errors
+    /// [`BackupError::Locked`] if another process writes here, or did so in the last five minutes and was killed.
+    /// Otherwise the error of a request.
+    pub fn lock(&self) -> Result<(), BackupError> {
+        *self.lock.lock() = Some(self.take_lock(None)?);
+        Ok(())
+    }
+
+    /// Writes a new lock, which replaces `previous` if this writer has one.
+    fn take_lock(&self, previous: Option<&Path>) -> Result<Lock, BackupError> {
+        let number = getrandom::u64().map_err(|error| failed("naming", "a lock")(error.into()))?;
+        let object = self.object(&format!("{LOCKS}/{number:016x}"));
+        let written_at = self.clock.now();
+        self.run(self.store.put(&object, PutPayload::new()))
+            .map_err(failed("writing", "a lock"))?;
+        if let Err(error) = self.remove_other_locks(&object, previous) {
+            // Otherwise it becomes stale.
+            let _ = self.delete(&object);
+            return Err(error);
+        }
+        Ok(Lock { object, written_at })
+    }
+
+    /// Removes the previous lock and the stale ones. Fails if there is any other, or if the previous lock is gone.
+    fn remove_other_locks(&self, own: &Path, previous: Option<&Path>) -> Result<(), BackupError> {
+        let locks = self.objects(LOCKS).map_err(failed("listing", "the locks"))?;
+        let find = |object: &Path| locks.iter().find(|lock| lock.location == *object);
+        let Some(own) = find(own) else { return Err(BackupError::ListingIsStale) };
+        if previous.is_some_and(|previous| find(previous).is_none()) {
+            return Err(BackupError::LockLost);
+        }
+        for other in locks.iter().filter(|lock| lock.location != own.location) {
+            let age = (own.last_modified - other.last_modified).to_std().unwrap_or_default();
+            if Some(&other.location) != previous && age < self.times.stale_after {
+                let lock = other.location.to_string();
+                return Err(BackupError::Locked { lock, stale_in: self.times.stale_after - age });
+            }
+            self.delete(&other.location).map_err(failed("removing", "a lock"))?;
+        }
+        Ok(())
+    }
+
+    /// Makes sure that the lock outlasts the next request.
+    fn renew_lock(&self) -> io::Result<()> {
+        let mut held = self.lock.lock();
+        let lock = held.as_mut().expect("only a locked bucket is changed");
+        if self.clock.now() >= lock.written_at + self.times.renew_after {
+            *lock = self.take_lock(Some(&lock.object)).map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+
+    fn object(&self, path: &str) -> Path {
+        let parts = path.split('/').filter(|part| !part.is_empty());
+        parts.fold(self.prefix.clone(), |object, part| object.join(part))
+    }
+
+    fn objects(&self, folder: &str) -> io::Result<Vec<ObjectMeta>> {
+        Ok(self.run(self.store.list_with_delimiter(Some(&self.object(folder))))?.objects)
+    }
+
+    fn delete(&self, object: &Path) -> io::Result<()> {
+        match self.run(self.store.delete(object)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    fn upload_in_parts(&self, object: &Path, bytes: &[u8]) -> io::Result<()> {
+        let upload = self.run(self.store.put_multipart(object))?;
+        let mut upload = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
+        for part in bytes.chunks(PART_BYTES) {
+            let sent = self.run(async {
+                upload.write(part);
+                upload.wait_for_capacity(0).await
+            });
+            if let Err(error) = sent.and_then(|()| self.renew_lock()) {
+                // The server would keep the parts, and charge for them.
+                let _ = self.run(upload.abort());
+                return Err(error);
+            }
+        }
+        self.run(upload.finish()).map(drop)
+    }
+
+    fn run<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
+        Ok(self.runtime.block_on(request)?)
+    }
+}
+
+impl Storage for Bucket {
+    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
+        let objects = self.objects(folder)?;
+        let names = objects.iter().filter_map(|object| object.location.filename());
+        let mut names: Vec<_> = names.map(str::to_owned).collect();
+        // Not every server sorts its listings.
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    fn read(&self, path: &str) -> io::Result<Option<Vec<u8>>> {
+        match self.run(async { self.store.get(&self.object(path)).await?.bytes().await }) {
+            Ok(bytes) => Ok(Some(bytes.into())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn open(&self, path: &str) -> io::Result<Box<dyn SeekableFile + '_>> {
+        let object = self.object(path);
+        let n_bytes = self.run(self.store.head(&object))?.size;
+        Ok(Box::new(RangeReader::new(n_bytes, move |buffer, at| {
+            let range = at..n_bytes.min(at + buffer.len() as u64);
+            let bytes = self.run(self.store.get_range(&object, range))?;
+            io::Read::read(&mut &*bytes, buffer)
+        })))
+    }
+
+    fn has(&self, path: &str, n_bytes: u64) -> bool {
+        self.run(self.store.head(&self.object(path))).is_ok_and(|object| object.size == n_bytes)
+    }
+
+    fn write(&self, folder: &str, name: &str, bytes: &[u8]) -> io::Result<()> {
+        self.renew_lock()?;
+        let object = self.object(&path_of(folder, name));
+        if bytes.len() > PART_BYTES {
+            return self.upload_in_parts(&object, bytes);
+        }
+        self.run(self.store.put(&object, bytes.to_vec().into())).map(drop)
+    }
+
+    fn remove(&self, path: &str) -> io::Result<()> {
+        self.renew_lock()?;
+        self.delete(&self.object(path))
+    }
+
+    /// Each request is durable once it has succeeded.
+    fn sync(&self, _: &str) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Drop for Bucket {
+    fn drop(&mut self) {
+        if let Some(lock) = self.lock.get_mut().take() {
+            // Otherwise it becomes stale.
+            let _ = self.delete(&lock.object);
+        }
+    }
+}

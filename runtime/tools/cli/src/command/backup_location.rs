@@ -1,0 +1,136 @@
+//! Opens the location of backups: a directory or an `s3://` URL, with or without encryption.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tidings_backup::{BackupDirectory, Storage, check_unencrypted};
+use tidings_command::error::CliError;
+use tidings_command::output::shell_quote;
+use tidings_log::{OpenError, RealDisk};
+
+use crate::command::backup_text::failure;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct KeyFlag {
+    /// Encrypt and decrypt the backups with the secret key in this file, which `age-keygen` creates
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+}
+
+/// What a command does with a location.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    AddBackup,
+    /// The location is the folder of exports, which has a lock of its own.
+    AddExport,
+}
+
+impl KeyFlag {
+    /// Opens and locks a location, and checks that the key is the right one for it.
+    pub(crate) fn open(
+        &self,
+        location: &Path,
+        access: Access,
+    ) -> Result<Arc<dyn Storage>, CliError> {
+        let Some(path) = &self.key_file else {
+            let storage = open_storage(location, access)?;
+            check_unencrypted(&*storage).map_err(|error| failure(location, &error))?;
+            return Ok(storage);
+        };
+        let key = fs::read_to_string(path)
+            .map_err(|error| CliError::File { path: path.clone(), reason: error.to_string() })?;
+        open_encrypted(location, access, &key)
+    }
+
+    pub(crate) fn backups(
+        &self,
+        location: &Path,
+        access: Access,
+    ) -> Result<BackupDirectory, CliError> {
+        Ok(BackupDirectory::new(self.open(location, access)?))
+    }
+
+    /// The location and the key, as arguments for a suggested command.
+    pub(crate) fn arguments(&self, location: &Path) -> String {
+        let quote = |path: &Path| shell_quote(&path.display().to_string());
+        match &self.key_file {
+            Some(key_file) => format!("{} --key-file {}", quote(location), quote(key_file)),
+            None => quote(location),
+        }
+    }
+}
+
+fn open_storage(location: &Path, access: Access) -> Result<Arc<dyn Storage>, CliError> {
+    let text = location.to_string_lossy();
+    if text.starts_with("s3://") {
+        return open_bucket(location, access);
+    }
+    // Otherwise the backup would silently go into a local directory such as `gs:`.
+    if text.contains("://") {
+        let what = format!("{text} is neither a directory nor an s3:// URL");
+        let help =
+            "other object stores work through their S3 API; set AWS_ENDPOINT_URL to its address";
+        return Err(CliError::Usage { what, help });
+    }
+    let opened = match access {
+        Access::Read => RealDisk::open_read_only(location),
+        Access::AddBackup | Access::AddExport => RealDisk::open(location),
+    };
+    match opened {
+        Ok(disk) => Ok(Arc::new(disk)),
+        Err(OpenError::InUse { .. }) => Err(CliError::Node {
+            exit: 1,
+            code: "T0622",
+            what: format!("{text} is in use by another backup, a check, a restore or a node"),
+            help: "wait until that process has ended, or choose another directory".to_owned(),
+        }),
+        Err(error) => Err(failure(location, &error.into())),
+    }
+}
+
+#[cfg(feature = "s3")]
+fn open_bucket(location: &Path, access: Access) -> Result<Arc<dyn Storage>, CliError> {
+    let failed = |error| failure(location, &error);
+    let clock = Arc::new(tidings_actors::time::clock::SystemClock);
+    let bucket =
+        tidings_backup::Bucket::open(&location.to_string_lossy(), clock).map_err(failed)?;
+    if access != Access::Read {
+        bucket.lock().map_err(failed)?;
+    }
+    Ok(Arc::new(bucket))
+}
+
+#[cfg(feature = "s3")]
+fn open_encrypted(
+    location: &Path,
+    access: Access,
+    key: &str,
+) -> Result<Arc<dyn Storage>, CliError> {
+    let failed = |error| failure(location, &error);
+    let storage = open_storage(location, access)?;
+    let encrypted = tidings_backup::Encrypted::open(storage, key).map_err(failed)?;
+    if access == Access::AddBackup {
+        encrypted.mark(tidings_backup::EXPORTS).map_err(failed)?;
+    }
+    Ok(Arc::new(encrypted))
+}
+
+#[cfg(not(feature = "s3"))]
+fn open_bucket(_: &Path, _: Access) -> Result<Arc<dyn Storage>, CliError> {
+    Err(missing_feature("object storage"))
+}
+
+#[cfg(not(feature = "s3"))]
+fn open_encrypted(_: &Path, _: Access, _: &str) -> Result<Arc<dyn Storage>, CliError> {
+    Err(missing_feature("encrypted backups"))
+}
+
+#[cfg(not(feature = "s3"))]
+fn missing_feature(what: &str) -> CliError {
+    CliError::Usage {
+        what: format!("this program was built without support for {what}"),
+        help: "install a package of tidings, or build it with `--features s3`",
+    }
+}
