@@ -8,11 +8,18 @@ use crate::harness::*;
 
 const UNIT: &str = include_str!("../../cluster-config/systemd/tidings.service");
 const CHARTS: [&str; 2] = ["tidings", "tidings-service"];
+const CLUSTER_ID: &str = "0123456789abcdef0123456789abcdef";
 const COMPOSE: &str = "cluster-config/compose.yaml";
 const COMPOSE_SERVICE: &str = "cluster-config/compose.welcome.yaml";
 
 fn chart(name: &str) -> PathBuf {
     in_repository("cluster-config/helm").join(name)
+}
+
+/// The manifests of a chart with these values.
+fn render(name: &str, values: &str) -> String {
+    let mut helm = tool("helm", ".ci/install-tools");
+    helm.args(["template", "--set=image=example", "--set", values, name]).arg(chart(name)).text()
 }
 
 /// The values and the templates of a chart.
@@ -58,11 +65,19 @@ fn the_compose_files_are_valid() {
 #[ignore = "acceptance"]
 fn the_charts_make_valid_manifests() {
     let folder = Folder::new();
-    let files = CHARTS.map(|name| {
-        let mut helm = tool("helm", ".ci/install-tools");
-        helm.args(["template", "--set=image=example", name]).arg(chart(name));
-        folder.write(&format!("{name}.yaml"), helm.text())
-    });
+    let usual = "serviceAccount.create=true,podLabels.team=shop,priorityClassName=high,\
+        envFrom[0].secretRef.name=own,podSecurityContext.runAsUser=2000,networkPolicy.enabled=true,\
+        affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms[0].matchExpressions[0].key=disk,\
+        affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms[0].matchExpressions[0].operator=Exists";
+    let of_nodes = format!(
+        "{usual},tls.secretName=tls,backup.url=s3://b/new,backup.keySecret=key,restore.url=s3://b/old,clusterId={CLUSTER_ID}"
+    );
+    let of_service = format!("{usual},protocol=http,nodes.caSecret=tls,service.enabled=true");
+    let mut files = Vec::new();
+    for (name, values) in CHARTS.into_iter().zip([of_nodes, of_service]) {
+        files.push(folder.write(&format!("{name}.yaml"), render(name, "")));
+        files.push(folder.write(&format!("{name}-full.yaml"), render(name, &values)));
+    }
     tool("kubernetes-validate", "pip install kubernetes-validate")
         .args(["--strict", "--quiet"])
         .args(files)
@@ -73,12 +88,52 @@ fn the_charts_make_valid_manifests() {
 #[ignore = "acceptance"]
 fn the_grace_period_of_a_pod_follows_its_time_to_drain() {
     for name in CHARTS {
-        let mut helm = tool("helm", ".ci/install-tools");
-        helm.args(["template", "--set=image=example,drainTimeoutSeconds=1200", name]);
-        let text = helm.arg(chart(name)).text();
+        let text = render(name, "drainTimeoutSeconds=1200");
         assert!(text.contains("terminationGracePeriodSeconds: 1220"), "{text}");
         assert!(text.contains(r#"TIDINGS_NODE__DRAIN_TIMEOUT, value: "1200s""#), "{text}");
     }
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn one_value_turns_on_https_for_the_probes_and_for_every_client() {
+    let nodes = render("tidings", "tls.secretName=tls,backup.url=s3://b/shop");
+    assert_eq!(nodes.matches("scheme: HTTPS").count(), nodes.matches("httpGet").count());
+    let service = render("tidings-service", "protocol=http,keda.service=mail,nodes.caSecret=tls");
+    for text in [nodes, service] {
+        assert!(text.contains("https://") && !text.contains("http://"), "{text}");
+    }
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn the_container_of_a_node_gets_only_its_own_key_and_each_renewal() {
+    let manifests = render("tidings", "");
+    let (sidecar, node) = manifests.split_once("      containers:").unwrap();
+    let (node, _) = node.split_once("      volumes:").unwrap();
+    assert!(sidecar.contains(r#"name: "n2""#) && !node.contains(r#"name: "n2""#), "{node}");
+
+    let folder = Folder::new();
+    let [all, own] = ["all", "own"].map(|name| folder.join(name));
+    fs::create_dir(&own).unwrap();
+    let issue = |flags: &str| {
+        let mut create = tidings(&format!("node certs create {flags} --dir"));
+        create.arg(&all).env("TIDINGS_CLUSTER__NODES", "n1=a:1,n2=b:1,n3=c:1").text()
+    };
+    issue("");
+    let mut copy = tool("sh", "a POSIX shell");
+    copy.arg(chart("tidings").join("files/copy-certs.sh")).args([&all, &own]);
+    copy.arg(folder.write("settings", "node.id = 2")).arg(CLUSTER_ID);
+    let mut sidecar = Process::start(copy, folder.join("sidecar.log"));
+    let is_current =
+        || fs::read(own.join("n2/tls.key")).ok() == fs::read(all.join("n2/tls.key")).ok();
+    sidecar.wait_until(secs(60), is_current);
+    issue("--renew");
+    sidecar.wait_until(secs(60), is_current);
+
+    assert_contains(&tidings("node certs show").arg(own.join("n2")).text(), CLUSTER_ID);
+    assert!(!own.join("n1").exists());
+    assert!(sidecar.terminate().success());
 }
 
 /// A node refuses variables that it does not know.

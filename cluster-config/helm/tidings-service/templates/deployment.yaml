@@ -6,6 +6,7 @@ metadata:
   name: {{ .Release.Name }}
   labels:
     app.kubernetes.io/name: {{ .Release.Name }}
+    {{- include "tidings-service.labels" . | nindent 4 }}
 spec:
   {{- if not .Values.keda.service }}
   replicas: {{ .Values.replicas }}
@@ -24,25 +25,18 @@ spec:
       labels:
         app.kubernetes.io/name: {{ .Release.Name }}
         app.kubernetes.io/version: {{ quote .Values.version }}
+        {{- include "tidings-service.podLabels" . | nindent 8 }}
     spec:
       # Longer than preStop and node.drain_timeout together; after both, the instance ends within 2 s.
       terminationGracePeriodSeconds: {{ add .Values.drainTimeoutSeconds 20 }}
-      # Otherwise variables about the service tidings-http look like settings, and the program refuses them.
-      enableServiceLinks: false
-      automountServiceAccountToken: false
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      nodeSelector: {{ toJson .Values.nodeSelector }}
-      tolerations: {{ toJson .Values.tolerations }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 1000
-        runAsGroup: 1000
-        fsGroup: 1000
-        seccompProfile: {type: RuntimeDefault}
+      {{- include "tidings-service.podSpec" . | nindent 6 }}
+      affinity: {{ toJson .Values.affinity }}
+      topologySpreadConstraints: {{ toJson .Values.topologySpreadConstraints }}
       containers:
         - name: service
-          image: {{ required "set image to an image that you have built" .Values.image | quote }}
+          {{- include "tidings-service.container" . | nindent 10 }}
           command: {{ toJson .Values.command }}
+          envFrom: {{ toJson .Values.envFrom }}
           env:
             # Kubernetes updates the file when the secret changes, so a rotation needs no restart.
             - {name: TIDINGS_CREDENTIAL_FILE, value: /run/secrets/tidings/credential}
@@ -50,6 +44,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['app.kubernetes.io/version']"}}
             {{- if eq .Values.protocol "http" }}
             - {name: TIDINGS_CLIENT__SERVER, value: "{{ include "nodes.url" . }}"}
+            {{- if .Values.nodes.caSecret }}
+            - {name: TIDINGS_CLIENT__CA_FILE, value: /etc/tidings/ca.crt}
+            {{- end }}
             - {name: PORT, value: "8080"}
             {{- if $hasLibraryProbes }}
             - {name: TIDINGS_HTTP__ADDRESS, value: 0.0.0.0}
@@ -101,14 +98,13 @@ spec:
             # Gives load balancers time to stop sending requests to this pod.
             preStop: {sleep: {seconds: 5}}
           resources: {{ toJson .Values.resources }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           volumeMounts:
             # Not a subPath, which Kubernetes would never update.
             - {name: credential, mountPath: /run/secrets/tidings, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+            {{- if .Values.nodes.caSecret }}
+            - {name: nodes-ca, mountPath: /etc/tidings, readOnly: true}
+            {{- end }}
             {{- range .Values.volumeMounts }}
             - {{ toJson . }}
             {{- end }}
@@ -116,6 +112,9 @@ spec:
         - name: credential
           secret: {secretName: "{{ .Release.Name }}", defaultMode: 0440}
         - {name: tmp, emptyDir: {}}
+        {{- with .Values.nodes.caSecret }}
+        - {name: nodes-ca, secret: {secretName: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}}
+        {{- end }}
         {{- range .Values.volumes }}
         - {{ toJson . }}
         {{- end }}

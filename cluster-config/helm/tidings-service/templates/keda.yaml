@@ -8,6 +8,9 @@ spec:
   # A credential may read its own services, so KEDA does not need the operator's token.
   secretTargetRef:
     - {parameter: token, name: "{{ .Release.Name }}", key: credential}
+    {{- with .Values.nodes.caSecret }}
+    - {parameter: ca, name: {{ quote . }}, key: ca.crt}
+    {{- end }}
 ---
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject

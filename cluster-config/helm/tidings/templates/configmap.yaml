@@ -5,6 +5,7 @@ metadata:
   name: {{ .Release.Name }}-nodes
   labels:
     app.kubernetes.io/name: {{ .Release.Name }}
+    {{- include "tidings.labels" . | nindent 4 }}
 data:
   {{- if lt (len .Values.nodeIds) (int .Values.replicas) }}
   {{- fail "nodeIds needs an id for each of the replicas" }}

@@ -4,6 +4,7 @@ metadata:
   name: {{ .Release.Name }}
   labels:
     app.kubernetes.io/name: {{ .Release.Name }}
+    {{- include "tidings.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
   selector:

@@ -6,6 +6,8 @@ metadata:
   name: {{ .Release.Name }}
   labels:
     app.kubernetes.io/name: {{ .Release.Name }}
+    {{- include "tidings.labels" . | nindent 4 }}
+    app.kubernetes.io/component: headless
 spec:
   clusterIP: None
   # No node is ready before it has found the others.
@@ -13,6 +15,7 @@ spec:
   selector:
     app.kubernetes.io/name: {{ .Release.Name }}
   ports:
+    - {name: http, port: 7270}
     - {name: cluster, port: 7271}
     - {name: instances, port: 7272}
 ---
@@ -23,6 +26,7 @@ metadata:
   name: {{ .Release.Name }}-http
   labels:
     app.kubernetes.io/name: {{ .Release.Name }}
+    {{- include "tidings.labels" . | nindent 4 }}
 spec:
   selector:
     app.kubernetes.io/name: {{ .Release.Name }}
