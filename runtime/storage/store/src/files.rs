@@ -31,6 +31,8 @@ pub(crate) struct Files {
     pub(crate) incoming: Option<RowFile>,
     /// The file at [`NEW_PATH`], while the store's file is being rewritten or repaired.
     pub(crate) copy: Option<FreshCopy>,
+    /// Whether `copy` was begun only to shrink the file. It may have the bytes of rows that were deleted since.
+    pub(crate) is_shrinking: bool,
 }
 
 /// A file with the same rows as the store's file, as far as their keys are below `end`.
@@ -52,7 +54,7 @@ impl FreshCopy {
 
 impl Files {
     pub(crate) const fn new(reader: Reader, cache_bytes: usize) -> Self {
-        Self { reader, cache_bytes, incoming: None, copy: None }
+        Self { reader, cache_bytes, incoming: None, copy: None, is_shrinking: false }
     }
 
     fn backend_of(&self, pages: PageFile) -> Backend {

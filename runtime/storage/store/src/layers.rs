@@ -29,6 +29,8 @@ pub(crate) struct Buffer {
     pub(crate) batch: WriteBatch,
     /// The last entry whose writes are in the batch.
     pub(crate) last: Option<EntryId>,
+    /// Whether the batch deletes a whole table.
+    pub(crate) has_dropped_table: bool,
 }
 
 /// The layers below the write buffer at one moment. They never change.

@@ -1,4 +1,7 @@
-//! Replaces the store's file by a fresh copy, because free pages and branch keys keep the bytes of deleted rows.
+//! Replaces the store's file by a fresh copy.
+//!
+//! A wipe needs that, because free pages and branch keys keep the bytes of deleted rows. A file that is mostly empty gives
+//! its disk space back in the same way.
 //!
 //! ```text
 //!   store/rows.redb ── step by step, in the order of the keys ──▶ store/new.redb ── last step ──▶ store/rows.redb
@@ -7,10 +10,12 @@
 //! Flushes run between the steps, and repeat their writes in the part that is copied already. So a flush waits for
 //! one step at most, and reads never wait. A copy that fails or is interrupted starts again.
 
+use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::MutexGuard;
 use tidings_log::page_file::STORE_DIR;
 use tidings_log::small_file;
 use tidings_types::offset::EntryId;
@@ -32,6 +37,11 @@ pub(crate) const STEP_LIMITS: PageLimits = if cfg!(test) {
     PageLimits { n_rows_max: 16_384, bytes_max: 4 << 20, ends_before_corruption: true }
 };
 
+/// The deleted bytes from which a file shrinks.
+const SHRINK_BYTES_MIN: u64 = if cfg!(test) { 2 << 20 } else { 16 << 20 };
+/// How many times its live rows a file must have lost before it shrinks. So each deleted byte costs a fraction of a copy.
+const SHRINK_FACTOR: u64 = 3;
+
 /// The rows that one step adds to the copy.
 pub(crate) struct Part {
     pub(crate) rows: WriteBatch,
@@ -51,6 +61,56 @@ impl Store {
         let mut files = self.files();
         // The copy belongs to a repair then, and may be older than the deletions.
         self.layers().check_corruption()?;
+        if mem::take(&mut files.is_shrinking) {
+            files.remove_copy();
+        }
+        self.copy_part(files)
+    }
+
+    /// Whether a flush now would shrink the file, or might find that it is mostly empty.
+    pub fn may_shrink(&self) -> bool {
+        let layers = self.layers();
+        let is_large = layers.file.as_ref().is_some_and(|it| it.bytes.live >= SHRINK_BYTES_MIN);
+        let has_dropped_table = layers.buffer.has_dropped_table;
+        drop(layers);
+        is_large && has_dropped_table || self.should_shrink()
+    }
+
+    /// Whether the file is mostly empty, and the disk has space for a copy.
+    fn should_shrink(&self) -> bool {
+        let layers = self.layers();
+        let intact = layers.file.as_ref().filter(|_| layers.corruption.is_none());
+        let Some(bytes) = intact.map(|file| file.bytes) else { return false };
+        drop(layers);
+        bytes.unused >= SHRINK_BYTES_MIN.max(SHRINK_FACTOR * bytes.live)
+            && bytes.copy_bytes_max() <= self.reader().spare_bytes()
+    }
+
+    /// Takes a step towards a smaller file if the file is mostly empty, unless a wipe is already copying it.
+    ///
+    /// # Errors
+    /// Only if a sync has failed. After any other failure, the next flush begins a new copy.
+    pub(crate) fn shrink(&self) -> Result<(), StoreError> {
+        let mut files = self.files();
+        if files.copy.is_some() && !files.is_shrinking {
+            return Ok(());
+        }
+        if !self.should_shrink() {
+            // New rows have taken the space, unless a repair has taken the copy over.
+            if mem::take(&mut files.is_shrinking) && self.layers().corruption.is_none() {
+                files.remove_copy();
+            }
+            return Ok(());
+        }
+        files.is_shrinking = true;
+        match self.copy_part(files) {
+            Err(error @ StoreError::SyncFailed { .. }) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Copies the next rows. Returns whether the copy has become the store's file.
+    fn copy_part(&self, mut files: MutexGuard<'_, Files>) -> Result<bool, StoreError> {
         let start = self.resume_copy(&mut files)?;
         let Some(file) = self.layers().file.clone() else { return Ok(true) };
         let part = self.read_part(&files, &file, start).inspect_err(|_| files.remove_copy())?;

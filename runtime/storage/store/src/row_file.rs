@@ -20,9 +20,9 @@ use crate::error::{StoreError, failed};
 use crate::write_batch::WriteBatch;
 
 const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
-/// The cluster, the numbers of [`Coverage`], and [`RowFile::unused_bytes`].
+/// The cluster, the numbers of [`Coverage`], and those of [`RowBytes`].
 const HEAD: TableDefinition<'_, (), Head> = TableDefinition::new("head");
-type Head = ([u8; 16], u64, u64, u64, u64);
+type Head = ([u8; 16], u64, u64, u64, u64, u64);
 
 /// The entries whose writes a file has. The two indexes differ only after a snapshot or a repair, whose pages
 /// were read at different times.
@@ -46,12 +46,27 @@ impl Coverage {
     }
 }
 
+/// The sizes of keys and values, without the overhead of their pages.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RowBytes {
+    /// The rows that the file has.
+    pub(crate) live: u64,
+    /// The deleted rows whose space no new rows have taken. A compaction frees at least about as much.
+    pub(crate) unused: u64,
+}
+
+impl RowBytes {
+    /// The disk space that a fresh copy takes at most. Pages may be half empty, and small rows have much overhead.
+    pub(crate) const fn copy_bytes_max(self) -> u64 {
+        4 * self.live + (1 << 20)
+    }
+}
+
 /// The rows of a file as of one commit.
 pub(crate) struct RowFile {
     rows: ReadOnlyTable<&'static [u8], &'static [u8]>,
     pub(crate) coverage: Coverage,
-    /// The bytes of deleted rows whose space no new rows have taken. A compaction frees at least about as much.
-    pub(crate) unused_bytes: u64,
+    pub(crate) bytes: RowBytes,
     database: Arc<Database>,
 }
 
@@ -68,7 +83,12 @@ impl RowFile {
         coverage: Coverage,
     ) -> Result<Self, StoreError> {
         guarded(backend, || {
-            Database::open(backend)?.commit(batch, Coverage::default(), coverage, 0)
+            Database::open(backend)?.commit(
+                batch,
+                Coverage::default(),
+                coverage,
+                RowBytes::default(),
+            )
         })
     }
 
@@ -100,13 +120,15 @@ impl RowFile {
             backend.defer_header(true);
             unshared.redb.compact().map_err(failed)?;
             backend.defer_header(false);
-            database.commit(&WriteBatch::default(), self.coverage, self.coverage, 0)
+            let bytes = RowBytes { unused: 0, ..self.bytes };
+            database.commit(&WriteBatch::default(), self.coverage, self.coverage, bytes)
         })
     }
 
     /// About the disk space that a fresh copy takes.
     pub(crate) fn used_bytes(&self) -> Result<u64, StoreError> {
-        Ok(redb::StorageBackend::len(&self.database.backend)?.saturating_sub(self.unused_bytes))
+        let file_bytes = redb::StorageBackend::len(&self.database.backend)?;
+        Ok(file_bytes.saturating_sub(self.bytes.unused).min(self.bytes.copy_bytes_max()))
     }
 
     /// Whether a failure of the other commit has affected this commit too.
@@ -118,7 +140,7 @@ impl RowFile {
     /// batch, and its coverage says so.
     pub(crate) fn write(&self, batch: &WriteBatch, coverage: Coverage) -> Result<Self, StoreError> {
         guarded(&self.database.backend, || {
-            Arc::clone(&self.database).commit(batch, self.coverage, coverage, self.unused_bytes)
+            Arc::clone(&self.database).commit(batch, self.coverage, coverage, self.bytes)
         })
     }
 
@@ -161,7 +183,7 @@ impl Database {
         batch: &WriteBatch,
         before: Coverage,
         after: Coverage,
-        mut unused_bytes: u64,
+        mut bytes: RowBytes,
     ) -> Result<RowFile, StoreError> {
         let mut deleted = batch.deleted().iter().fuse();
         let mut rows = batch.rows().peekable();
@@ -177,12 +199,10 @@ impl Database {
                 n_bytes += PAGE_BYTES as usize + value.as_ref().map_or(0, Bytes::len);
                 Some((key, value))
             });
-            unused_bytes =
-                write_rows(&transaction, &mut deleted, fitting, unused_bytes).map_err(failed)?;
+            bytes = write_rows(&transaction, &mut deleted, fitting, bytes).map_err(failed)?;
             let is_last = rows.peek().is_none();
             let coverage = if is_last { after } else { before.with(after) };
-            write_head(&transaction, self.backend.cluster(), coverage, unused_bytes)
-                .map_err(failed)?;
+            write_head(&transaction, self.backend.cluster(), coverage, bytes).map_err(failed)?;
             transaction.commit().map_err(failed)?;
             if is_last {
                 return self.newest();
@@ -193,7 +213,7 @@ impl Database {
     fn newest(self: Arc<Self>) -> Result<RowFile, StoreError> {
         let transaction = self.redb.begin_read().map_err(failed)?;
         let head = transaction.open_table(HEAD).map_err(failed)?.get(()).map_err(failed)?;
-        let (cluster, complete, newest, term, unused_bytes) =
+        let (cluster, complete, newest, term, live, unused) =
             head.map(|it| it.value()).unwrap_or_default();
         let found = ClusterId::new(cluster);
         let expected = self.backend.cluster();
@@ -205,7 +225,7 @@ impl Database {
         Ok(RowFile {
             rows: transaction.open_table(ROWS).map_err(failed)?,
             coverage,
-            unused_bytes,
+            bytes: RowBytes { live, unused },
             database: self,
         })
     }
@@ -217,13 +237,13 @@ impl Drop for Database {
     }
 }
 
-/// Writes deletions and rows in a transaction, and returns the new value of [`RowFile::unused_bytes`].
+/// Writes deletions and rows in a transaction, and returns the new sizes.
 fn write_rows<'a>(
     transaction: &redb::WriteTransaction,
     deleted: impl Iterator<Item = Range<&'a Bytes>>,
     changed: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,
-    unused_bytes: u64,
-) -> Result<u64, redb::Error> {
+    before: RowBytes,
+) -> Result<RowBytes, redb::Error> {
     let mut rows = transaction.open_table(ROWS)?;
     let mut added_bytes = 0;
     let mut removed_bytes = 0;
@@ -241,16 +261,19 @@ fn write_rows<'a>(
         added_bytes += value.as_ref().map_or(0, |value| key.len() + value.len());
         removed_bytes += old.map_or(0, |old| key.len() + old.value().len());
     }
-    Ok((unused_bytes + removed_bytes as u64).saturating_sub(added_bytes as u64))
+    Ok(RowBytes {
+        live: (before.live + added_bytes as u64).saturating_sub(removed_bytes as u64),
+        unused: (before.unused + removed_bytes as u64).saturating_sub(added_bytes as u64),
+    })
 }
 
 fn write_head(
     transaction: &redb::WriteTransaction,
     cluster: ClusterId,
     Coverage { complete, newest }: Coverage,
-    unused_bytes: u64,
+    RowBytes { live, unused }: RowBytes,
 ) -> Result<(), redb::Error> {
-    let head = (cluster.get(), complete.get(), newest.index.get(), newest.term.get(), unused_bytes);
+    let head = (cluster.get(), complete.get(), newest.index.get(), newest.term.get(), live, unused);
     transaction.open_table(HEAD)?.insert((), head)?;
     Ok(())
 }

@@ -10,7 +10,7 @@ use tidings_log::Reader;
 use tidings_log::page_file::STORE_PATH;
 use tidings_types::limits::STORE_CACHE_BYTES;
 use tidings_types::offset::{EntryId, LogIndex};
-use tidings_types::store::{StoreWrite, successor};
+use tidings_types::store::{KeyRange, StoreWrite, successor};
 
 use crate::error::StoreError;
 use crate::files::{Files, NEW_PATH};
@@ -115,6 +115,8 @@ impl Store {
             for write in writes {
                 layers.buffer.batch.push(write);
                 layers.buffer.last = Some(entry);
+                layers.buffer.has_dropped_table |=
+                    matches!(write, StoreWrite::DeleteRange { keys, .. } if *keys == KeyRange::ALL);
             }
         }
     }
@@ -145,7 +147,7 @@ impl Store {
     pub fn needs_compaction(&self) -> bool {
         let layers = self.layers();
         let intact = layers.file.as_ref().filter(|_| layers.corruption.is_none());
-        let unused_bytes = intact.map_or(0, |file| file.unused_bytes);
+        let unused_bytes = intact.map_or(0, |file| file.bytes.unused);
         drop(layers);
         unused_bytes >= COMPACTION_BYTES_MIN.max(self.shared.reader.spare_bytes() / 2)
     }
@@ -165,7 +167,8 @@ impl Store {
         }
     }
 
-    /// Writes the frozen buffer to the file durably, and compacts the file if the disk needs its space.
+    /// Writes the frozen buffer to the file durably, and compacts the file if the disk needs its space. If the file is
+    /// mostly empty, it also takes one step towards a smaller file.
     ///
     /// # Errors
     /// No write is lost, and the call can be repeated, except after [`StoreError::SyncFailed`].
@@ -182,6 +185,9 @@ impl Store {
         if matches!(written, Ok(()) | Err(StoreError::Io { .. })) && self.needs_compaction() {
             self.compact()?;
         }
+        if written.is_ok() {
+            self.shrink()?;
+        }
         written
     }
 
@@ -194,7 +200,9 @@ impl Store {
             let layers = self.layers();
             (layers.frozen.clone(), layers.coverage())
         };
-        let Some(Buffer { batch, last: Some(last) }) = frozen.as_deref() else { return Ok(frozen) };
+        let Some(Buffer { batch, last: Some(last), .. }) = frozen.as_deref() else {
+            return Ok(frozen);
+        };
         let after = Coverage { complete: last.index, newest: before.newest.max(*last) };
         let free_bytes = self.shared.reader.disk().free_bytes()?;
         let step_bytes = STEP_BYTES_MIN.max(free_bytes / 4);

@@ -718,3 +718,59 @@ fn rewritten_file_has_all_rows_and_no_deleted_bytes() {
     subject.check_all();
     assert!(n_steps > 2 && !has_secret(&subject.disk));
 }
+
+/// A store whose file has 100 small rows, and 4 MB of rows in another table.
+fn store_with_a_large_table() -> Subject {
+    let mut subject = Subject::new();
+    let large =
+        |number| StoreWrite::Put { table: ENTRIES, key: key(number), value: vec![7; 1_000].into() };
+    subject
+        .apply((0..100).map(|number| put(number, "small")).chain((0..4_000).map(large)).collect());
+    subject.flush().unwrap();
+    subject
+}
+
+#[test]
+fn mostly_empty_file_gives_its_space_back() {
+    let mut subject = store_with_a_large_table();
+    let file_bytes = |subject: &Subject| subject.disk.bytes(STORE_PATH).unwrap().len();
+    let full_bytes = file_bytes(&subject);
+    assert!(!subject.store.may_shrink());
+    subject.apply(vec![StoreWrite::DeleteRange { table: ENTRIES, keys: KeyRange::ALL }]);
+    for number in 0..100 {
+        if subject.store.may_shrink() {
+            subject.apply(vec![put(number, "written during the copy")]);
+            subject.flush().unwrap();
+        }
+    }
+    assert!(!subject.store.may_shrink());
+    assert!(
+        file_bytes(&subject) < full_bytes / 4,
+        "{} of {full_bytes} bytes",
+        file_bytes(&subject)
+    );
+    subject.restart(CrashOutcome::NOTHING);
+    subject.replay(0);
+    subject.check_all();
+}
+
+/// The free pages of such a copy have the rows that were deleted after it began.
+#[test]
+fn wipe_does_not_continue_the_copy_of_a_shrinking_file() {
+    let mut subject = store_with_a_large_table();
+    let drop_table = StoreWrite::DeleteRange { table: ENTRIES, keys: KeyRange::ALL };
+    subject.apply(vec![put(0, "the address of a customer"), drop_table]);
+    subject.flush().unwrap();
+    subject.apply(vec![StoreWrite::Delete { table: TABLE, key: key(0) }]);
+    subject.flush().unwrap();
+    let has_address = |path: &str| {
+        String::from_utf8_lossy(&subject.disk.bytes(path).unwrap())
+            .contains("address of a customer")
+    };
+    assert!(subject.store.may_shrink());
+    let copied_through = subject.store.files().copy.as_ref().map(|copy| copy.end.clone());
+    subject.store.rewrite().unwrap();
+    assert!(subject.store.files().copy.as_ref().map(|copy| copy.end.clone()) < copied_through);
+    while !subject.store.rewrite().unwrap() {}
+    assert!(!has_address(STORE_PATH));
+}

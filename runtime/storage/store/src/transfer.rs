@@ -99,7 +99,7 @@ impl Store {
     /// If the file cannot be written.
     pub fn load(&self, batch: WriteBatch, index: LogIndex) -> Result<(), StoreError> {
         let last = Some(EntryId { index, term: Term::ZERO });
-        self.layers().frozen = Some(Arc::new(Buffer { batch, last }));
+        self.layers().frozen = Some(Arc::new(Buffer { batch, last, has_dropped_table: false }));
         self.flush()
     }
 }
