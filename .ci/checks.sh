@@ -60,7 +60,7 @@ loom() {
 lint_python() (
     cd runtime/sdk/python || return
     programs=(../../../{services/welcome-python,services/shop,tests/accept/languages,tests/accept/brokers/formats/handlers.py,tests/accept/verify/bank})
-    programs+=(../../tools/cli/templates/python ../../../packaging ../../../tests/{fixtures,frameworks/*.py,kafka,linearizability} ../../../services/{marketplace,payments})
+    programs+=(../../tools/cli/templates/python ../../../packaging ../../../tests/{containers,fixtures,frameworks/*.py,kafka,linearizability} ../../../services/{marketplace,payments})
     ruff check --quiet && ruff format --check --config pyproject.toml . "${programs[@]}" ../../tools/cli/templates/django &&
         mypy --strict src tests "${programs[@]}"
 )
