@@ -143,7 +143,7 @@ pub struct PageQuery {
     pub from: Option<u64>,
     /// The cluster that has given out the offset. 409 if a restore has undone its events.
     pub cluster: Option<String>,
-    /// The most events on the page. The default is 100. A number outside the range counts as the nearest bound.
+    /// The most events on the page. The default is 100.
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 10000))]
     pub limit: Option<usize>,
     pub before: Option<u64>,

@@ -16,7 +16,7 @@ use crate::steps::StepInfo;
 pub struct WorkQuery {
     /// Only this part of the work. Without it, the list has all four parts, one after the other.
     pub state: Option<WorkPart>,
-    /// The most events of each part. The default is 50. A number outside the range counts as the nearest bound.
+    /// The most events of each part. The default is 50.
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 500))]
     pub limit: Option<usize>,
 }

@@ -10,6 +10,7 @@ use axum::http::Uri;
 use serde::de::DeserializeOwned;
 use tidings_actors::publish::RawPublisher;
 use tidings_admin::{Admin, CellScope};
+use tidings_api::error_codes;
 use tidings_api::routes::Route;
 use tidings_api::{AuditRecord, Endpoint, HasBody};
 use tidings_node::handle::NodeHandle;
@@ -157,6 +158,13 @@ impl Api {
         demand_json(request.http.headers())?;
         let caller = request.caller();
         let body = self.read_body(&caller, request.http.into_body(), n_bytes_max).await?;
+        // serde would take a list for the fields in their order.
+        if body.bytes.trim_ascii_start().starts_with(b"[") {
+            return Err(Problem::new(
+                error_codes::WRONG_SHAPE,
+                "the body must be a JSON object, not a list",
+            ));
+        }
         let parser = || serde_json::from_slice(&body.bytes).map_err(|error| json_problem(&error));
         Ok((caller.parse(self.handle(), body.bytes.len(), parser).await?, body))
     }

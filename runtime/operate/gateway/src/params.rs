@@ -158,6 +158,20 @@ fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 
+/// The size of a page, from the query parameter `limit`.
+pub(crate) fn page_limit(
+    limit: Option<usize>,
+    default: usize,
+    max: usize,
+) -> Result<usize, Problem> {
+    let limit = limit.unwrap_or(default);
+    if !(1..=max).contains(&limit) {
+        let detail = format!("`limit` is {limit}; choose 1 to {max}");
+        return Err(Problem::new(error_codes::BAD_QUERY, detail));
+    }
+    Ok(limit)
+}
+
 #[cfg(test)]
 mod tests {
     use axum::http::HeaderValue;

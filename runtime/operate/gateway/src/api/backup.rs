@@ -49,7 +49,23 @@ pub(crate) async fn events(api: Api, call: Call<ExportEvents>) -> ApiResult {
     let clearance = call.request.identity().clear_all()?;
     demand_cluster(&api, &call.query.cluster)?;
     let events = Offset::new(call.query.from)..Offset::new(call.query.end);
-    binary(clearance, api.handle().reader().export(TopicId::new(call.query.topic), events).await?)
+    let topic = TopicId::new(call.query.topic);
+    let end = events.end;
+    // A topic may have been removed since the backup has read the state.
+    let exists = || {
+        api.handle().read_state(move |state| match state.topic(topic) {
+            Some(found) => end <= found.end,
+            None => state.topics().was_removed(topic),
+        })
+    };
+    if !exists().await? {
+        api.handle().catch_up().await?;
+    }
+    if !exists().await? || events.is_empty() {
+        let detail = format!("{topic} has never had the offsets from {} until {end}", events.start);
+        return Err(Problem::new(error_codes::BAD_QUERY, detail));
+    }
+    binary(clearance, api.handle().reader().export(topic, events).await?)
 }
 
 pub(crate) async fn rows(api: Api, call: Call<ExportRows>) -> ApiResult {

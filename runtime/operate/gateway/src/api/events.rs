@@ -15,7 +15,7 @@ use tidings_types::offset::Offset;
 use crate::api::{Api, ApiResult, Call, cleared, ok_cleared, ok_for};
 use crate::limits::{PAGE_EVENTS_DEFAULT, PAGE_EVENTS_MAX, READ_BYTES_AIM, READ_EVENTS_FIRST};
 use crate::page::Page;
-use crate::params::{field, page_format, topic};
+use crate::params::{field, page_format, page_limit, topic};
 use crate::problem::Problem;
 
 /// Response header with the offset of the next page.
@@ -25,7 +25,7 @@ pub(crate) async fn read(api: Api, call: Call<ReadEvents>) -> ApiResult<EventPag
     let name = topic(call.path.topic)?;
     let query = call.query;
     let clearance = call.request.identity().clear_topic(&name)?;
-    let events_max = query.limit.unwrap_or(PAGE_EVENTS_DEFAULT).clamp(1, PAGE_EVENTS_MAX);
+    let events_max = page_limit(query.limit, PAGE_EVENTS_DEFAULT, PAGE_EVENTS_MAX)?;
     // A search may begin beyond the end.
     if let Some(seen) = query.from.or_else(|| query.cluster.as_ref().and(query.before)) {
         api.admin().events().check_seen(&name, Offset::new(seen), query.cluster.clone()).await?;

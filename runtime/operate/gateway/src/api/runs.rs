@@ -15,7 +15,7 @@ use tidings_types::quota::Quota;
 
 use crate::api::{Api, ApiResult, Call, ok, ok_cleared, ok_for};
 use crate::limits::{PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX, REPLY_WAIT_MS_MAX, WAITING_REQUESTS_MAX};
-use crate::params::group;
+use crate::params::{group, page_limit};
 use crate::problem::Problem;
 
 pub(crate) async fn list(api: Api, call: Call<ListRuns>) -> ApiResult<RunPage> {
@@ -82,10 +82,7 @@ pub(crate) async fn result(api: Api, call: Call<WaitForRun>) -> ApiResult<RunRes
 fn filter(query: RunPageQuery) -> Result<RunFilter, Problem> {
     let RunPageQuery { status, workflow, prefix, key, cursor, limit } = query;
     let bad_query = |detail: String| Problem::new(error_codes::BAD_QUERY, detail);
-    let limit = limit.unwrap_or(PAGE_KEYS_DEFAULT);
-    if !(1..=PAGE_KEYS_MAX).contains(&limit) {
-        return Err(bad_query(format!("`limit` is {limit}; choose 1 to {PAGE_KEYS_MAX}")));
-    }
+    let limit = page_limit(limit, PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX)?;
     let mut statuses = Vec::new();
     for word in status.unwrap_or_default().split_terminator(',') {
         match RunStatus::from(word) {

@@ -7,7 +7,7 @@ use tidings_api::{EventResultsInfo, WorkList, error_codes};
 use tidings_types::offset::Offset;
 
 use crate::api::{Api, ApiResult, Call, ok, ok_cleared, ok_for};
-use crate::params::{group, topic};
+use crate::params::{group, page_limit, topic};
 use crate::problem::Problem;
 
 /// The events in each part of a list of work.
@@ -18,7 +18,7 @@ const RESULT_EVENTS_MAX: usize = 200;
 
 pub(crate) async fn list(api: Api, call: Call<ListWork>) -> ApiResult<WorkList> {
     let name = group(call.path.service)?;
-    let limit = call.query.limit.unwrap_or(WORK_EVENTS_DEFAULT).clamp(1, WORK_EVENTS_MAX);
+    let limit = page_limit(call.query.limit, WORK_EVENTS_DEFAULT, WORK_EVENTS_MAX)?;
     let identity = call.request.identity();
     let list = api.admin().work().list(&name, call.query.state, limit).await?;
     match identity.clear_group(&name) {

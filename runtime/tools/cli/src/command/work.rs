@@ -22,8 +22,8 @@ pub(crate) struct Args {
     #[arg(long, value_enum)]
     state: Option<State>,
     /// List at most this many events in each state, up to 500
-    #[arg(long, default_value_t = 10)]
-    limit: usize,
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=500))]
+    limit: u16,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -46,7 +46,7 @@ impl From<State> for WorkPart {
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
-    let query = WorkQuery { state: args.state.map(WorkPart::from), limit: Some(args.limit) };
+    let query = WorkQuery { state: args.state.map(WorkPart::from), limit: Some(args.limit.into()) };
     let list = context.client()?.call(ListWork::request(&args.group, &query)).await?;
     context.output.one(&list, show)?;
     let next = match list.items.first() {
