@@ -9,9 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tidings_types::cell::{Cell, Partitioner};
 use tidings_types::id::NodeId;
-use tidings_types::limits::{
-    DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT, STEP_HISTORY, WIPE_WITHIN,
-};
+use tidings_types::limits::{DRAIN_TIMEOUT, SCRUB_INTERVAL_DEFAULT, STEP_HISTORY, WIPE_WITHIN};
 use tidings_types::name::CredentialName;
 use tidings_types::version::ClusterVersion;
 
@@ -98,8 +96,11 @@ pub struct NodeConfig {
     /// How often the node checks all its files for corruption.
     #[serde(with = "value")]
     pub scrub_interval: Duration,
-    /// Bytes of memory for the write buffer and the cache of the store. 0: an eighth of the machine's memory, from
-    /// 160 MiB to 2 GiB.
+    /// Bytes of memory that the process should stay within. It sizes all caches and quotas. 0: the memory limit of the
+    /// container, or the memory of the machine.
+    #[serde(with = "value")]
+    pub memory: u64,
+    /// Bytes of memory for the write buffer and the cache of the store. 0: about an eighth of `memory`, up to 2 GiB.
     #[serde(with = "value")]
     pub store_memory: u64,
 }
@@ -218,11 +219,12 @@ impl SettingValue for TimeoutProfile {
 }
 
 /// Delivery of events to the groups.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct DeliveryConfig {
-    /// Memory of the leader for events that wait for a worker or are being handled, over all groups.
+    /// Memory of the leader for events that wait for a worker or are being handled, over all groups. 0: 64 MiB, or less
+    /// if `node.memory` is below 2 GiB.
     #[serde(with = "value")]
     pub bytes: u64,
 }
@@ -709,6 +711,7 @@ impl Default for NodeConfig {
             data_dir,
             drain_timeout: DRAIN_TIMEOUT,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
+            memory: 0,
             store_memory: 0,
         }
     }
@@ -784,12 +787,6 @@ impl Default for WebhookConfig {
             ca_file: PathBuf::new(),
             headers: BTreeMap::new(),
         }
-    }
-}
-
-impl Default for DeliveryConfig {
-    fn default() -> Self {
-        Self { bytes: PAYLOAD_BYTES_DEFAULT as u64 }
     }
 }
 

@@ -273,7 +273,7 @@ mod tests {
         let Row { key, value, default, origin } =
             rows.iter().find(|row| row.key == "node.id").unwrap();
         assert_eq!([key, value, default, &origin.to_string()], ["node.id", "7", "1", set[1].0]);
-        assert_eq!(rows.len(), 58);
+        assert_eq!(rows.len(), 59);
     }
 
     /// Tokens must not reach a terminal: nothing that is printed contains one.
@@ -663,6 +663,7 @@ mod tests {
             ("TIDINGS_NODE__ID", "0"),
             ("TIDINGS_NODE__DATA_DIR", ""),
             ("TIDINGS_NODE__DRAIN_TIMEOUT", "25h"),
+            ("TIDINGS_NODE__MEMORY", "255MiB"),
             ("TIDINGS_NODE__STORE_MEMORY", "159MiB"),
             ("TIDINGS_HTTP__PORT", "65536"),
             ("TIDINGS_CLUSTER__NODES", "n1=a:1,n1=b:1"),

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tidings_types::limits::{
     DRAIN_TIMEOUT_MAX, EVENT_BYTES_MAX, SEGMENT_BYTES, STORE_MEMORY_BYTES_MIN, TOKEN_BYTES_MIN,
 };
+use tidings_types::memory_scale::MEMORY_BUDGET_BYTES_MIN;
 
 use crate::config::{Config, HttpConfig, NodeConfig, Secret};
 use crate::nodes::split_address;
@@ -20,6 +21,7 @@ const DELIVERY_BYTES_MIN: u64 = 8 * EVENT_BYTES_MAX as u64;
 /// The smallest limit on retained bytes. The log is purged in steps of about a segment, so a smaller limit would save
 /// no space.
 const RETENTION_BYTES_MIN: u64 = SEGMENT_BYTES;
+const MEMORY_MIN: u64 = MEMORY_BUDGET_BYTES_MIN as u64;
 const STORE_MEMORY_MIN: u64 = STORE_MEMORY_BYTES_MIN as u64;
 const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
@@ -52,13 +54,18 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
     }
     check(
         "delivery.bytes",
-        config.delivery.bytes >= DELIVERY_BYTES_MIN,
+        config.delivery.bytes == 0 || config.delivery.bytes >= DELIVERY_BYTES_MIN,
         too_small(config.delivery.bytes, DELIVERY_BYTES_MIN),
     );
     check(
         "node.scrub_interval",
         config.node.scrub_interval >= SCRUB_INTERVAL_MIN,
         too_short(config.node.scrub_interval, SCRUB_INTERVAL_MIN),
+    );
+    check(
+        "node.memory",
+        config.node.memory == 0 || config.node.memory >= MEMORY_MIN,
+        too_small(config.node.memory, MEMORY_MIN),
     );
     check(
         "node.store_memory",

@@ -57,6 +57,7 @@ mod launcher;
 mod log_repair;
 mod lone_node;
 mod membership;
+mod memory;
 mod monitoring;
 mod new;
 #[cfg(feature = "s3")]

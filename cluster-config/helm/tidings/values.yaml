@@ -16,8 +16,10 @@ storageClassName: ""
 
 # The pods need three different values of this label. For a trial on one machine, set it to "".
 spreadBy: kubernetes.io/hostname
+# The memory limit is the node's memory budget, which sizes its caches and quotas. They reach their full sizes at 2Gi.
 resources:
-  requests: {cpu: 500m, memory: 512Mi}
+  requests: {cpu: 500m, memory: 1Gi}
+  limits: {memory: 1Gi}
 # The sidecar that copies each node's certificate.
 certsResources:
   requests: {cpu: 10m, memory: 16Mi}

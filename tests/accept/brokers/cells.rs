@@ -81,7 +81,7 @@ pub(super) fn publish(node: &Node, numbers: Range<u64>) {
 
 /// All keys of the cell with their states.
 fn states(node: &Node) -> Value {
-    let page = node.json("/v1/services/marks/state/keys");
+    let page = node.json("/v1/services/marks/state/keys?this_cell=true");
     let rows = page["keys"].as_array().unwrap().iter();
     rows.map(|row| (row["key"].as_str().unwrap(), row["state"].clone())).collect()
 }
@@ -133,6 +133,56 @@ pub(super) fn assert_events_count_once_in_their_owner(kind: Kind) {
     [&one, &two].into_iter().for_each(|node| status_becomes(node, "unsent", 0));
     keys().for_each(|key| broker.put_marks(broker.partition_of(&key), &key, 101..103));
     assert_both_have(&broker, [&one, &two], 0..103);
+}
+
+#[test]
+#[ignore = "broker"]
+fn a_list_of_keys_covers_all_cells_or_fails() {
+    let (broker, [one, mut two]) = two_cells(Kind::chosen_with_log());
+    publish(&one, 0..1);
+    assert_both_have(&broker, [&one, &two], 0..1);
+    let mut listed = Vec::new();
+    let mut cursor = json!("");
+    while let Some(from) = cursor.as_str() {
+        let mut page = one.json(&format!("/v1/services/marks/state/keys?limit=5&cursor={from}"));
+        listed.extend(page["keys"].as_array().unwrap().iter().map(|it| it["key"].clone()));
+        cursor = page["cursor"].take();
+    }
+    let mut expected: Vec<_> = keys().collect();
+    expected.sort();
+    assert_eq!(listed, expected);
+
+    two.kill();
+    assert_contains(&one.command("state ls marks").error(), "cell 2 does not answer");
+    assert_eq!(one.list("state ls marks --this-cell").len(), broker.keys_of(1).len());
+}
+
+/// Cell 2 has a small disk, and its reader of `clicks` is down.
+#[test]
+#[ignore = "broker"]
+fn a_full_topic_stops_its_publishers_in_all_cells_and_no_other_topic() {
+    let broker = Broker::own(Kind::Nats, "");
+    let disk = SmallDisk::with_mib(200);
+    let mut cells = [Node::new(), Node::new()];
+    cells[1].data = disk.join("data");
+    for (node, cell) in cells.iter_mut().zip(["1/2", "2/2"]) {
+        let mut command = broker.cell_command(node, "marks", cell);
+        command.env("TIDINGS_CELL__TOPICS", "marks,clicks");
+        node.start(command);
+    }
+    let [one, two] = &cells;
+    one.wait_for_cells(2);
+    let key = broker.keys_of(2).remove(0);
+    let click = json!({ "type": "click.v1", "key": key, "data": noise(700_000) });
+    let refusal =
+        eventually(secs(240), || one.post_events("clicks", [&click]).err().ok_or("stored"));
+    assert_contains(&format!("{refusal:?}"), "disk quota in cell 2");
+    one.status_shows(&["clicks has used up its disk quota in cell 2"]);
+
+    publish(one, 0..3);
+    assert_both_have(&broker, [one, two], 0..3);
+    two.run("topic set clicks --bytes 1MiB --overrun drop");
+    eventually(secs(120), || one.post_events("clicks", [&click]));
 }
 
 #[test]

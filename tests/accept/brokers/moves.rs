@@ -117,7 +117,7 @@ pub(super) fn assert_move_carries_everything(kind: Kind) {
     one.wait_for_text("service show chimes", "blocked");
     one.send_errand("timers", json!({ "timer": 3_600 }));
     one.send_errand("timers", json!({ "timer": 4 }));
-    wait_until(PATIENCE, || !one.list("state ls errands --timers").is_empty());
+    wait_until(PATIENCE, || !one.list("state ls errands --timers --this-cell").is_empty());
 
     one.run("cell move --to 2 --partitions 0-5");
     two.partitions_become(json!(ALL));
@@ -143,7 +143,10 @@ pub(super) fn assert_move_carries_everything(kind: Kind) {
     two.assert_lines("ingress", &["before", "after"]);
 
     two.assert_lines("timers", &["timer 4"]);
-    assert_eq!([&one, &two].map(|cell| cell.list("state ls errands --timers").len()), [0, 1]);
+    assert_eq!(
+        [&one, &two].map(|cell| cell.list("state ls errands --timers --this-cell").len()),
+        [0, 1]
+    );
 }
 
 /// Cell 1 must still own all partitions, and handle their events.

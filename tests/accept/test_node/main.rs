@@ -6,6 +6,7 @@
 //! Under the name of an example service, this program is that service. So Cargo builds all programs of the
 //! tests with the tests, and none of them can be missing or out of date.
 
+mod ballast;
 mod carts;
 #[path = "../languages/program.rs"]
 mod cases;
@@ -103,6 +104,8 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "pages" => node.service(|| pages::Indexer).service(|| pages::Copier),
         "archive" => node.service(move || Archive(handled.clone())),
         "archive-and-former" => node.service(move || Archive(handled.clone())).service(|| Former),
+        "attic" => node.service(|| ballast::Attic),
+        "ballast" => node.service(ballast::Ballast::default),
         "carts" if std::env::var_os("CARTS_RETIRED").is_some() => node,
         "carts" => node.service(|| carts::Carts),
         "cases" => cases::add_to(node),

@@ -245,6 +245,7 @@ open_enum! {
         OutOfHttpConnections = "out_of_http_connections",
         OutOfClusterConnections = "out_of_cluster_connections",
         OutOfThreads = "out_of_threads",
+        LowMemory = "low_memory",
         OutOfBlockingThreads = "out_of_blocking_threads",
         UpgradeUnfinished = "upgrade_unfinished",
         NodeTooOld = "node_too_old",

@@ -149,6 +149,9 @@ pub struct LeasedEventInfo<'a> {
     /// The reason why the event becomes a dead letter, if it does. An ack can emit events together with it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub given_up: Option<GivenUpInfo>,
+    /// The name with which the service was created, if it was renamed since. Workflows derive idempotency keys from it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub original_service: Option<String>,
     /// Whether the publisher has asked this service for a reply. Absent if it is false; a reply is then dropped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wants_reply: bool,

@@ -114,6 +114,8 @@ routes! {
         ChangeService(service) = PUT "/v1/services/{service}" for ServiceOwner, body ServiceLimits => 200, json ServiceInfo;
         /// Remove a service with its positions and dead letters.
         RemoveService(service) = DELETE "/v1/services/{service}" for ServiceOwner, query RemoveServiceQuery => 200, json RemovedServiceInfo;
+        /// Rename a stopped service. It keeps its positions, state, timers, dead letters and open requests.
+        RenameService(service) = POST "/v1/services/{service}/rename" for Admin, body RenameRequest => 200, json ServiceInfo;
         /// Stop delivery to a service, in all cells.
         PauseService(service) = POST "/v1/services/{service}/pause" for ServiceOwner, body PauseRequest => 200, json ServiceInfo;
         /// Resume delivery to a service, in all cells.

@@ -357,6 +357,15 @@ pub struct ForgetRequest {
     pub dry_run: bool,
 }
 
+/// The new name of a service.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RenameRequest {
+    /// A name that no other service has, or has had before a rename.
+    pub name: String,
+}
+
 /// The terms on which a service is removed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

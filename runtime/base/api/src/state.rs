@@ -121,14 +121,12 @@ open_enum! {
     }
 }
 
-/// A page of the keys of a service, in the order of their bytes.
+/// A page of the keys of a service, in the order of their bytes. Among cells, it covers all of them, and a page can be
+/// empty before the last page.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyStatePage {
     pub keys: Vec<KeyStateInfo>,
-    /// The number of the cell, if the cluster is one. The list then has only the keys of that cell.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cell: Option<u16>,
     /// The cursor that continues the list. `None` on the last page.
     pub cursor: Option<String>,
 }
@@ -139,9 +137,6 @@ pub struct KeyStatePage {
 pub struct TimerPage {
     /// The timers of this page. With a prefix, a page can be empty before the last page.
     pub timers: Vec<TimerInfo>,
-    /// The number of the cell, if the cluster is one. The list then has only the keys of that cell.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cell: Option<u16>,
     /// The cursor that continues the list. `None` on the last page.
     pub cursor: Option<String>,
 }
@@ -263,6 +258,9 @@ pub struct KeyPageQuery {
     /// nothing but asks.
     #[serde(default)]
     pub with_asks: bool,
+    /// Among cells: lists only the rows in this cell's store, which also works while another cell is down.
+    #[serde(default)]
+    pub this_cell: bool,
 }
 
 /// The terms of a reset.

@@ -15,6 +15,8 @@ pub enum Resource {
     Threads,
     /// Idle threads in the blocking pool of a runtime.
     BlockingThreads,
+    /// Memory within the node's budget.
+    Memory,
 }
 
 static COUNTS: [AtomicU64; Resource::ALL.len()] =
@@ -22,12 +24,13 @@ static COUNTS: [AtomicU64; Resource::ALL.len()] =
 
 impl Resource {
     /// Every resource.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::FileDescriptors,
         Self::HttpConnections,
         Self::ClusterConnections,
         Self::Threads,
         Self::BlockingThreads,
+        Self::Memory,
     ];
 
     /// Notes that it was missing.

@@ -7,6 +7,7 @@
 //! If the id of the cause has a time, a derived id is a UUIDv7 with that time, which narrows the search for the
 //! event. Otherwise it is a UUIDv8. Other systems remember these ids, so the derivation must never change.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use crate::event::{ID_BYTES, id_time_ms};
 use crate::layout::headers::{CAUSE, HEX, KAFKA_KEY, KEY_ENCODING, SOURCE};
 use crate::layout::records::Event;
 use crate::layout::row::RowTimer;
+use crate::name::topic_before_renames;
 use crate::step::{EventIdentity, EventTag};
 use crate::timer::TIMER_TYPE;
 use crate::workflow::WORKFLOW_TIMER_TYPE;
@@ -32,14 +34,15 @@ pub struct DerivedIds {
 }
 
 impl DerivedIds {
-    /// For the call in which `group` handles the event `cause` of `topic`.
+    /// For the call in which a group handles the event `cause` of `topic`. `group` is the group's
+    /// [original name](crate::name::FormerNames::original).
     pub fn new(group: &str, topic: &str, cause: &Event) -> Self {
         let is_timer = cause.is_kind(TIMER_TYPE) || cause.is_kind(WORKFLOW_TIMER_TYPE);
         let source = cause.header(SOURCE).unwrap_or_default();
         // The group names its timer topic already.
-        let topic = if is_timer { "" } else { topic };
+        let topic = if is_timer { Cow::Borrowed("") } else { topic_before_renames(topic, group) };
         let mut seed =
-            hash(0, &[group, topic, source, cause.id(), cause.kind()].map(str::as_bytes));
+            hash(0, &[group, &topic, source, cause.id(), cause.kind()].map(str::as_bytes));
         // Publishers reuse ids for other content. A derived id stays the same even if its content has a new time.
         if !is_timer && !cause.has_derived_id() {
             seed = hash(seed, &[cause.key(), cause.payload()]);

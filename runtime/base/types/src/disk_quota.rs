@@ -7,6 +7,9 @@
 //! A full topic stops its publishers. Its backlog can only be deleted after handlers have settled it, and handlers
 //! emit events. So each group has a *burst allowance*: capacity of its own for the events that it emits to full topics. A
 //! group that emits without end uses up only its own burst allowance, and the other groups still work off their backlogs.
+//!
+//! Among cells, a full topic stops its publishers in every cell. The events that are already at the broker may exceed its
+//! quota, because the events of all other topics are behind them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -116,6 +119,10 @@ pub struct DiskQuotas {
     pub reply_limits: BTreeMap<GroupId, u64>,
     /// Whether the disks count as full, because no majority of them has spare space.
     pub is_disk_full: bool,
+    /// The shared topics that are among `used_up` only because they are full in another cell, each with that cell.
+    pub full_elsewhere: BTreeMap<TopicId, u16>,
+    /// The shared topics that are so far beyond their quota that events from other cells wait at the broker.
+    pub overflowing: BTreeSet<TopicId>,
 }
 
 impl DiskQuotas {
@@ -124,6 +131,12 @@ impl DiskQuotas {
     pub fn may_grow(&self, holder: Holder) -> bool {
         !self.used_up.contains(&holder)
             && (!self.is_disk_full || matches!(holder, Holder::Events(_)))
+    }
+
+    /// Whether a holder has used up its quota of this cluster's own disks.
+    pub fn is_used_up_here(&self, holder: Holder) -> bool {
+        self.used_up.contains(&holder)
+            && !matches!(holder, Holder::Events(topic) if self.full_elsewhere.contains_key(&topic))
     }
 
     /// Whether the burst allowance of its group lets a handler call emit to full topics.

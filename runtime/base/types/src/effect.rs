@@ -20,14 +20,14 @@ use crate::layout::acks::AckRange;
 use crate::layout::cancellation::{CancelCounts, CancelledTimer};
 use crate::layout::command::PoisonEvent;
 use crate::layout::records::{Event, Records, StoredSection};
-use crate::name::{CredentialName, GroupName, TopicName};
+use crate::name::{CredentialName, FormerNames, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use crate::ownership::{CellFilter, Ownership};
 use crate::quota::QuotaExceeded;
 use crate::step::{OpenSteps, Step};
 use crate::store::StoreWrite;
 
-pub use crate::effect::refused::{OutcomeRefused, Refused};
+pub use crate::effect::refused::{OutcomeRefused, Refused, RenameRefused};
 pub use crate::layout::acks::FailureRecord;
 
 /// One change that an applied entry made.
@@ -93,6 +93,8 @@ pub enum Effect {
     Checkpoint,
     /// A group was deleted. It had no members.
     GroupRemoved { group: GroupId },
+    /// A group without members was renamed, together with its internal topics. [`Effect::GroupChanged`] follows.
+    GroupRenamed { group: GroupId },
     /// A topic was deleted. No group read it.
     TopicRemoved { topic: TopicId },
     /// Retention deletes events that the group has not settled. They count as settled now.
@@ -286,7 +288,7 @@ pub enum CommandReply {
         is_new: bool,
     },
     /// The group exists now.
-    Group(GroupId),
+    Group(GroupId, FormerNames),
     /// Number of dead letters that are delivered again.
     Redriven(u32),
     /// Number of events that are retried now.

@@ -32,6 +32,8 @@ pub mod disk_quota;
 
 pub mod fair_quota;
 
+pub mod memory_scale;
+
 pub mod retry;
 
 pub mod stack_trace;

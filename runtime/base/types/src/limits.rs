@@ -2,6 +2,8 @@
 //!
 //! Actor mailboxes are unbounded, so every sender enforces a limit itself. Each assert states why
 //! its relation must hold; breaking a relation is a compile error.
+//!
+//! The large limits on memory are full sizes. They [shrink](crate::memory_scale) on a node with a small memory budget.
 
 use std::time::Duration;
 
@@ -94,6 +96,8 @@ pub const RECENTLY_SCHEDULED_IDS_MAX: usize = 200_000;
 pub const WAITING_IDS_MAX: usize = 500_000;
 /// Bytes of events that one node has accepted from callers and not yet confirmed.
 pub const NODE_ADMITTED_BYTES_MAX: usize = 64 * MIB;
+/// The bytes of new events that a leader takes in a second while a node is close to its memory budget.
+pub const LOW_MEMORY_BYTES_PER_SECOND: u32 = MIB as u32;
 /// Bytes of uncommitted proposals on a leader.
 pub const SHARD_UNCOMMITTED_BYTES_MAX: usize = 16 * MIB;
 /// Further bytes for proposals without events. Outcomes end deliveries, so publishers must not crowd them out.
@@ -164,7 +168,7 @@ pub const STORE_FLUSH_BYTES: usize = 32 << 20;
 pub const STORE_BUFFER_BYTES_MAX: usize = 128 << 20;
 /// The memory for the pages of the smallest store's file.
 pub const STORE_CACHE_BYTES: usize = 32 << 20;
-/// The most memory that the smallest store takes for its write buffer and its cache.
+/// The memory of that store's write buffer and cache. Only a memory budget below 1 GiB makes a store smaller.
 pub const STORE_MEMORY_BYTES_MIN: usize = STORE_BUFFER_BYTES_MAX + STORE_CACHE_BYTES;
 /// Number of the newest checkpoints that are kept on disk.
 pub const CHECKPOINTS_KEPT: usize = 4;
@@ -312,6 +316,8 @@ pub const SOURCES_MAX: usize = 10_000;
 pub const ALL_SOURCE_OFFSETS_BYTES_MAX: usize = 16 * MIB;
 /// Groups in a cluster.
 pub const GROUPS_MAX: usize = 10_000;
+/// The former names of all renamed groups.
+pub const FORMER_NAMES_MAX: usize = 1_000;
 /// Subscriptions of one group, whoever has created their topics.
 pub const GROUP_SUBSCRIPTIONS_MAX: usize = 1_000;
 /// The subscriptions of one group, including those within the quotas of the topics' creators. Up to this number, a

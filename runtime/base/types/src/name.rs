@@ -3,6 +3,7 @@
 //! Names are never used as paths: files on disk are named by number.
 
 use std::borrow::Borrow;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Bound;
@@ -270,6 +271,46 @@ impl GroupName {
     pub fn owner(&self) -> Option<GroupOwner> {
         GroupOwner::parse(self.0.rsplit_once('.')?.1)
     }
+}
+
+/// The earlier names of a renamed group, the oldest first. Most groups have none.
+///
+/// Requests to these names still reach the group. Its derived IDs, timer tokens and idempotency keys keep using the
+/// oldest name, so that work which is repeated after a rename is still recognized.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerNames(Vec<GroupName>);
+
+impl FormerNames {
+    pub fn as_slice(&self) -> &[GroupName] {
+        &self.0
+    }
+
+    /// Records that the group no longer has this name.
+    pub fn add(&mut self, name: GroupName) {
+        if !self.0.contains(&name) {
+            self.0.push(name);
+        }
+    }
+
+    /// The name with which the group that is now called `current` was created.
+    pub fn original<'a>(&'a self, current: &'a str) -> &'a str {
+        self.0.first().map_or(current, GroupName::as_str)
+    }
+
+    pub fn contains(&self, name: &str) -> bool {
+        self.0.iter().any(|former| former.as_str() == name)
+    }
+}
+
+/// The name that a topic had while its reader was called `original`. Only timer and tick topics are ever renamed.
+pub fn topic_before_renames<'a>(topic: &'a str, original: &str) -> Cow<'a, str> {
+    for prefix in [TIMER_TOPIC_PREFIX, TICK_TOPIC_PREFIX] {
+        let group = topic.strip_prefix(prefix).and_then(|rest| rest.strip_prefix('.'));
+        if group.is_some_and(|group| group != original) {
+            return Cow::Owned(format!("{prefix}.{original}"));
+        }
+    }
+    Cow::Borrowed(topic)
 }
 
 /// Separates the topic from the group in the name of a copy. The grammar does not allow this character,

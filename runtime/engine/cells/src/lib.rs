@@ -31,6 +31,8 @@ mod admission;
 
 mod sending;
 
+mod full_topics;
+
 mod receiving;
 
 mod notes;

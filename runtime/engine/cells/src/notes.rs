@@ -38,6 +38,7 @@ struct Unconfirmed {
     /// The number of the newest note, which may be confirmed already.
     last_note: u64,
     by_channel: BTreeMap<Channel, Vec<NumberedNote>>,
+    is_recovering: bool,
 }
 
 /// The oldest unconfirmed note to one channel.
@@ -66,7 +67,7 @@ pub(crate) async fn run(link: &CellLink) {
         let now = Instant::now();
         let is_check = check_at.is_some_and(|at| at <= now);
         let after = if is_check { 0 } else { last_sent };
-        let Unconfirmed { last_note, mut by_channel } =
+        let Unconfirmed { last_note, mut by_channel, is_recovering } =
             link.persist(Part::State, || read(link, after)).await;
         if is_check {
             let n_before = mem::replace(&mut n_incidents, link.broker.n_incidents());
@@ -83,6 +84,10 @@ pub(crate) async fn run(link: &CellLink) {
         }
         if !by_channel.is_empty() {
             check_at.get_or_insert(now + CHECK_INTERVAL);
+        }
+        // These answers wait until the restored cell has handled their requests again. They are overdue soon afterwards.
+        if is_recovering && let Some(own) = by_channel.get_mut(&Channel::Cell(link.cell.number)) {
+            own.retain(|it| !matches!(it.outgoing.note, Note::TicketAnswer { .. }));
         }
         for (&channel, notes) in by_channel.iter_mut().filter(|_| is_check) {
             let number = notes.first().map_or(0, |it| it.number);
@@ -114,7 +119,12 @@ async fn read(link: &CellLink, after: u64) -> Result<Unconfirmed, LinkError> {
                 .or_default()
                 .push(NumberedNote { number, outgoing: Arc::clone(note) });
         }
-        Unconfirmed { last_note: state.cells().link().last_note(), by_channel }
+        let link = state.cells().link();
+        Unconfirmed {
+            last_note: link.last_note(),
+            by_channel,
+            is_recovering: link.recovery.is_some(),
+        }
     };
     Ok(link.read(query).await?)
 }

@@ -52,6 +52,11 @@ pub(crate) enum Action {
         id: u64,
         body: Bytes,
     },
+    /// Another cell has listed its full topics.
+    FullTopics {
+        cell: u16,
+        topics: Vec<TopicName>,
+    },
 }
 
 /// Why a channel cannot go on.
@@ -156,6 +161,9 @@ impl Receiver<'_> {
             }
             (Message::Reply { id, body }, _) => {
                 plan.actions.push(Action::Replied { id: *id, body: body.clone() });
+            }
+            (Message::FullTopics(topics), _) => {
+                plan.actions.push(Action::FullTopics { cell, topics: topics.clone() });
             }
             // They are for other readers of the channel.
             _ => {}

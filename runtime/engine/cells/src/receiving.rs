@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::broker::{BrokerFailure, ChannelReader};
+use crate::full_topics::FullTopics;
 use crate::host::HostError;
 use crate::link::{CellLink, RETRY_PAUSE};
 use crate::receiver::{Action, Arrival, COMMAND_BYTES, Plan, Receiver};
@@ -46,6 +47,7 @@ pub(crate) struct Outputs {
     pub(crate) errands: mpsc::Sender<Errand>,
     /// These calls wait for events, so they must not take the place of others.
     pub(crate) mirror_calls: mpsc::Sender<Errand>,
+    pub(crate) full_topics: mpsc::Sender<FullTopics>,
 }
 
 /// What the reader of a channel reports.
@@ -374,6 +376,9 @@ impl Receiving<'_> {
                 _ = self.outputs.errands.try_send(Errand::Answer { channel, call });
             }
             Action::Replied { id, body } => self.link.end_call(id, body),
+            Action::FullTopics { cell, topics } => {
+                _ = self.outputs.full_topics.try_send(FullTopics { cell, topics });
+            }
         }
     }
 

@@ -36,6 +36,8 @@ pub(crate) fn layout() -> Layout {
         is_running: true,
         last_erasure: LogIndex::ZERO,
         is_recovering: false,
+        full_topics: Vec::new(),
+        full_elsewhere: [].into(),
         outgoing: None,
         incoming: None,
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, join_all};
+use tidings_types::cell::CELLS_MAX;
 use tokio::sync::{mpsc, watch};
 
 use crate::link::CellLink;
@@ -10,7 +11,7 @@ use crate::receiving::Outputs;
 use crate::sending::Inputs;
 use crate::status::Part;
 use crate::view::Progress;
-use crate::{admission, calls, mirroring, moves, notes, receiving, recovery, sending};
+use crate::{admission, calls, full_topics, mirroring, moves, notes, receiving, recovery, sending};
 
 /// The most requests to send again, and the most errands, that wait.
 const QUEUE_MAX: usize = 8_192;
@@ -32,10 +33,11 @@ async fn exchange(link: &CellLink) {
     let (resends, resends_receiver) = mpsc::channel(QUEUE_MAX);
     let (errands, errands_receiver) = mpsc::channel(QUEUE_MAX);
     let (mirror_calls, mirror_calls_receiver) = mpsc::channel(QUEUE_MAX);
-    let outputs = Outputs { resends, errands, mirror_calls };
+    let (full_topics, full_topics_receiver) = mpsc::channel(usize::from(CELLS_MAX));
+    let outputs = Outputs { resends, errands, mirror_calls, full_topics };
     let mut tasks: Vec<BoxFuture<'_, ()>> = vec![
         Box::pin(sending::run(link, Inputs { resends: resends_receiver, lost: lost.subscribe() })),
-        // A full topic holds up the partitions, but no answer.
+        // A full disk holds up the partitions, but no answer.
         Box::pin(receiving::run(link, Part::Partitions, outputs.clone())),
         Box::pin(receiving::run(link, Part::Inbox, outputs)),
         Box::pin(notes::run(link)),
@@ -45,6 +47,8 @@ async fn exchange(link: &CellLink) {
         Box::pin(moves::export::run(link)),
         Box::pin(moves::import::run(link)),
         Box::pin(moves::cleanup::run(link)),
+        Box::pin(full_topics::announce(link)),
+        Box::pin(full_topics::follow(link, full_topics_receiver)),
     ];
     if let Some(replay) = replay {
         tasks.push(Box::pin(replay));

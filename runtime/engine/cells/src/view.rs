@@ -23,6 +23,10 @@ pub(crate) struct Layout {
     pub(crate) is_running: bool,
     pub(crate) last_erasure: LogIndex,
     pub(crate) is_recovering: bool,
+    /// See [`tidings_state_machine::CellQueries::full_topics`].
+    pub(crate) full_topics: Vec<TopicName>,
+    /// See [`LinkState::full_elsewhere`](tidings_state_machine::LinkState::full_elsewhere).
+    pub(crate) full_elsewhere: BTreeMap<TopicId, u16>,
     pub(crate) outgoing: Option<OutgoingMove>,
     pub(crate) incoming: Option<IncomingMove>,
 }
@@ -73,6 +77,8 @@ impl Progress {
             is_running: state.cells().is_running(),
             last_erasure: state.erasures().last_erasure_entry(),
             is_recovering: state.cells().link().recovery.is_some(),
+            full_topics: state.cells().full_topics().cloned().collect(),
+            full_elsewhere: state.cells().link().full_elsewhere.clone(),
             outgoing: outgoing.map(|it| OutgoingMove { to: it.to, started_at: it.started_at }),
             incoming: incoming.map(|it| IncomingMove { attempt: it.attempt, phase: it.phase }),
         };

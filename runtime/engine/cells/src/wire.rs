@@ -16,6 +16,7 @@ use tidings_types::cell::{CELLS_MAX, Cell, Serial};
 use tidings_types::codec;
 use tidings_types::layout::cell_command::Note;
 use tidings_types::layout::transfer::MovedEvent;
+use tidings_types::name::TopicName;
 use tidings_types::store::StoreWrite;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -60,6 +61,8 @@ pub enum Message {
         id: u64,
         body: Box<MoveMessage>,
     },
+    /// To a cell: these shared topics have used up their disk quota at the sender.
+    FullTopics(Vec<TopicName>),
 }
 
 /// What one cell of a move tells the other. The order is part of the protocol.

@@ -94,7 +94,7 @@ impl PublishError {
             Self::NoSuchTopic { .. } | Self::Refused(Refused::NoSuchTopic { .. }) => "T0122",
             Self::Busy => "T0123",
             Self::StorageFull | Self::Refused(Refused::DiskFull) => "T0124",
-            Self::Refused(Refused::DiskQuotaUsedUp { .. }) => "T0135",
+            Self::Refused(Refused::DiskQuotaUsedUp { .. } | Refused::FullInCell { .. }) => "T0135",
             Self::Unavailable => "T0125",
             Self::Stopping => "T0126",
             Self::Unknown => "T0127",

@@ -589,6 +589,7 @@ impl Dispatcher {
             | Effect::MissedCompacted { .. }
             | Effect::RetentionChanged
             | Effect::SchemasChanged
+            | Effect::GroupRenamed { .. }
             | Effect::QuotaExceeded(..)
             | Effect::Write(_)
             | Effect::DuplicateEmitted { .. }

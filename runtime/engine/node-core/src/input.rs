@@ -39,6 +39,8 @@ pub enum NodeInput<R> {
     Gathered,
     /// Callers at this follower wait for committed entries, so a leader tells it of commits without a delay.
     FollowerWaits(NodeId),
+    /// Whether the process is close to its memory budget.
+    LowOnMemory(bool),
     /// Transfers leadership to another replica, because this node is about to stop.
     TransferLeadership { to: NodeId },
     /// The replica has cut off the end of its log, and stops waiting for these nodes.

@@ -321,6 +321,9 @@ impl<R> NodeProcess<R> {
                 self.edit_state(now, group, edit, reply, out)
             }
             NodeInput::Gathered => self.turn_replica(now, ReplicaInput::Gathered, out),
+            NodeInput::LowOnMemory(is_low) => {
+                self.turn_replica(now, ReplicaInput::LowOnMemory(is_low), out);
+            }
             NodeInput::FollowerWaits(follower) => {
                 self.turn_replica(now, ReplicaInput::FollowerWaits(follower), out);
             }

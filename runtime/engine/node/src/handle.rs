@@ -15,6 +15,7 @@ pub mod backup;
 pub(crate) mod cancel;
 mod cell;
 pub mod cell_calls;
+pub mod cell_pages;
 pub mod cell_rpcs;
 pub mod control;
 mod credentials;

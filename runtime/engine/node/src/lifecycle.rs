@@ -50,9 +50,7 @@ use tidings_types::cell::{CellConflict, CellSettings};
 use tidings_types::cron::ScheduleRefused;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProcessId};
 use tidings_types::layout::command::PoisonEvent;
-use tidings_types::limits::{
-    DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT, STEP_HISTORY, WIPE_WITHIN,
-};
+use tidings_types::limits::{DRAIN_TIMEOUT, SCRUB_INTERVAL_DEFAULT, STEP_HISTORY, WIPE_WITHIN};
 use tidings_types::name::TopicName;
 use tidings_types::retention::Retention;
 use tidings_types::seam::{Clock, TurnTime};
@@ -68,7 +66,8 @@ use crate::handle::parts::ServerParts;
 use crate::instances::port;
 use crate::lifecycle::start_repair::{RepairDriver, RepairError};
 use crate::lifecycle::wiring::{NodeSetup, OpenReplica, wait_for_leaving, wire};
-use crate::machine::store_sizes::StoreSizes;
+use crate::machine::memory::{MemoryBudget, StoreSizes};
+use crate::machine::shortages::MemoryWatch;
 use crate::machine::threads::NodeThreads;
 use crate::observer::Observer;
 use crate::peers::watchdog::hand_over_while_stuck;
@@ -107,9 +106,11 @@ pub struct NodeOptions {
     pub test_clock: Option<Arc<SkippingClock>>,
     /// How long shutdown waits for running handlers.
     pub drain_timeout: Duration,
-    /// Bytes of events that this node holds for delivery while it leads.
-    pub payload_bytes: usize,
-    /// Bytes of memory for the write buffer and the cache of the store; `None` for a part of the machine's memory.
+    /// Bytes of memory that the process should stay within; `None` for the memory of its container or machine.
+    pub memory_bytes: Option<usize>,
+    /// Bytes of events that this node holds for delivery while it leads; `None` for a part of the memory budget.
+    pub payload_bytes: Option<usize>,
+    /// Bytes of memory for the write buffer and the cache of the store; `None` for a part of the memory budget.
     pub store_memory_bytes: Option<usize>,
     /// When events are deleted.
     pub retention: Retention,
@@ -175,7 +176,8 @@ impl NodeOptions {
             version_max: ClusterVersion::NEWEST,
             test_clock: None,
             drain_timeout: DRAIN_TIMEOUT,
-            payload_bytes: PAYLOAD_BYTES_DEFAULT,
+            memory_bytes: None,
+            payload_bytes: None,
             store_memory_bytes: None,
             retention: Retention::FOREVER,
             wipe_within: WIPE_WITHIN,
@@ -184,6 +186,10 @@ impl NodeOptions {
             observer: Arc::new(()),
             start_problem: watch::Sender::new(None),
         }
+    }
+
+    fn memory_budget(&self) -> MemoryBudget {
+        MemoryBudget::new(self.memory_bytes)
     }
 }
 
@@ -282,6 +288,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     let clock = test_clock.clone().map_or::<Arc<dyn Clock>, _>(Arc::new(SystemClock), |it| it);
     let started = clock.now();
     let drain_timeout = options.drain_timeout;
+    let memory = options.memory_budget();
     descriptors::fill_reserves();
     let threads = NodeThreads::start(options.cluster.is_some());
     let threads = threads.map_err(|error| system("starting the node's threads", &error))?;
@@ -314,7 +321,8 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     let setup = NodeSetup {
         observer: options.observer,
         reads_inline: false,
-        payload_bytes: options.payload_bytes,
+        payload_bytes: options.payload_bytes.unwrap_or_else(|| memory.payload_bytes()),
+        tracked_events: memory.tracked_events(),
         retention: options.retention,
         wipe_within: options.wipe_within,
         drain_timeout,
@@ -336,7 +344,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     }
 
     join_cells(&handle, options.cell, seed);
-    start_monitors(&handle, &threads, options.scrub_interval);
+    start_monitors(&handle, &threads, memory, options.scrub_interval);
     info!(node = %identity.node, incarnation = identity.incarnation.get(), "node started");
     let port = port.map(|(_, listener)| {
         threads.core().spawn(port::accept(listener, handle.port())).abort_handle()
@@ -440,9 +448,17 @@ fn join_cells(handle: &NodeHandle, settings: Option<CellSettings>, seed: u64) {
 }
 
 /// Starts the tasks that watch over the resources, the threads and the files of a real node.
-fn start_monitors(handle: &NodeHandle, threads: &NodeThreads, scrub_interval: Duration) {
+fn start_monitors(
+    handle: &NodeHandle,
+    threads: &NodeThreads,
+    budget: MemoryBudget,
+    scrub_interval: Duration,
+) {
     let ServerParts { shortages, replica, storage, metrics, peers, .. } = &*handle.parts;
-    threads.monitor(Arc::clone(shortages));
+    metrics.memory_budget_bytes.set(i64::try_from(budget.n_bytes).unwrap_or(i64::MAX));
+    let resident_bytes = metrics.resident_bytes.clone();
+    let memory = MemoryWatch { budget, resident_bytes, replica: Arc::clone(replica) };
+    threads.monitor(Arc::clone(shortages), memory);
     if peers.carrier.is_some() {
         threads.pubsub().spawn(hand_over_while_stuck(Arc::clone(replica), threads.core().clone()));
     }
@@ -668,6 +684,7 @@ impl Directory {
         let log_options = LogOptions {
             expect_cluster,
             first_voters: first_voters(options),
+            tail_bytes_max: options.memory_budget().tail_bytes(),
             ..LogOptions::default()
         };
         Ok(Self { disk: Arc::new(RealDisk::open(&options.data)?), log_options, fresh })
@@ -685,8 +702,9 @@ fn open(
     let OpenedLog { identity, log, writer, checkpoint, hard_state, purged, replay } = opened;
 
     let timeouts = timeouts(options.relaxed);
+    let memory = options.memory_budget();
     let StoreSizes { flush_bytes, buffer_bytes_max, cache_bytes } =
-        options.store_memory_bytes.map_or_else(StoreSizes::of_machine, StoreSizes::within);
+        StoreSizes::within(options.store_memory_bytes.unwrap_or_else(|| memory.store_bytes()));
     let replica_options = ReplicaOptions::new(identity.node, seed);
     let replica_options = ReplicaOptions {
         timeouts,
@@ -698,6 +716,7 @@ fn open(
         flush_bytes,
         buffer_bytes_max,
         cache_bytes,
+        memory_scale: memory.scale(),
         ..replica_options
     };
     let now = TurnTime { mono: clock.now(), wall_ms: clock.wall_ms() };

@@ -1,7 +1,7 @@
 //! The machine on which a node runs: its threads and memory, the resources that it lacks, and when it was suspended.
 
+pub(crate) mod memory;
 pub(crate) mod pool_sizes;
 pub(crate) mod shortages;
-pub(crate) mod store_sizes;
 pub(crate) mod suspensions;
 pub(crate) mod threads;

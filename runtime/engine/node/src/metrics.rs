@@ -26,6 +26,8 @@ pub(crate) struct NodeMetrics {
     pub(crate) log_bytes: Gauge,
     pub(crate) scrubbed_at: Gauge,
     pub(crate) backed_up_at: Gauge,
+    pub(crate) resident_bytes: Gauge,
+    pub(crate) memory_budget_bytes: Gauge,
     pub(crate) scheduled_events: Gauge,
     pub(crate) dead_letters: Family<ServiceLabel, Counter>,
     pub(crate) cancelled_events: Family<ServiceLabel, Counter>,
@@ -48,6 +50,8 @@ impl NodeMetrics {
             log_bytes: Gauge::default(),
             scrubbed_at: Gauge::default(),
             backed_up_at: Gauge::default(),
+            resident_bytes: Gauge::default(),
+            memory_budget_bytes: Gauge::default(),
             scheduled_events: Gauge::default(),
             dead_letters: Family::default(),
             cancelled_events: Family::default(),
@@ -79,6 +83,10 @@ impl NodeMetrics {
         let text =
             "When a backup last told this node that it was complete; 0 if none has since its start";
         r.register("backup_timestamp_seconds", text, self.backed_up_at.clone());
+        let text = "Resident memory of the node's process; 0 where the system does not tell";
+        r.register("memory_resident_bytes", text, self.resident_bytes.clone());
+        let text = "The memory that the node should stay within";
+        r.register("memory_budget_bytes", text, self.memory_budget_bytes.clone());
         let text = "Events that are appended to their topic later";
         r.register("scheduled_events", text, self.scheduled_events.clone());
         r.register("dead_letters", "Events that became dead letters", self.dead_letters.clone());

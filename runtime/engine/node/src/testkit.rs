@@ -26,6 +26,7 @@ use tidings_types::backoff::Backoff;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProcessId};
 use tidings_types::layout::command::Command;
+use tidings_types::limits::TRACKED_POOL_EVENTS;
 use tidings_types::limits::{DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, WIPE_WITHIN};
 use tidings_types::offset::LogIndex;
 use tidings_types::retention::Retention;
@@ -171,6 +172,7 @@ impl TestCore {
             observer,
             reads_inline: true,
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
+            tracked_events: TRACKED_POOL_EVENTS,
             retention,
             wipe_within: WIPE_WITHIN,
             drain_timeout: DRAIN_TIMEOUT,

@@ -169,6 +169,16 @@ impl Groups<'_> {
         Ok(RemovedServiceInfo { service: info, also_discards: service_side_effects(discarded) })
     }
 
+    /// Renames a group, and returns its new description.
+    ///
+    /// # Errors
+    /// If the group does not exist or is running, the name cannot be used, or the command fails.
+    pub async fn rename(self, old: &GroupName, new: GroupName) -> Result<ServiceInfo, FindError> {
+        let group = self.find(old).await?.id;
+        self.node.run(Command::RenameGroup { group, name: new.clone() }).await?;
+        self.get(&new).await
+    }
+
     /// Makes a group stop reading a topic. Its unsettled events of that topic are never
     /// delivered, and no longer hold back retention. Returns the subscription as it was.
     ///

@@ -1,18 +1,20 @@
 //! Keyed state: read, list, set and remove the state of keys.
 //!
-//! Among cells, the owner of a key answers for it, and gets the `audit` record of a change. Lists cover one cell.
+//! Among cells, the owner of a key answers for it, and gets the `audit` record of a change. Lists cover all cells.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_actors::error::{CallError, CommandError};
+use tidings_actors::messages::rpc::Rpc;
 use tidings_api::{
     AskInfo, AuditRecord, KeyStateInfo, StateEditInfo, TimerInfo, TimerState, json, time_text,
 };
 use tidings_node::error::ReadError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::cell_calls::CellCall;
+use tidings_node::handle::cell_pages::{CellPage, Listed, SortedPage};
 use tidings_node::handle::control::Control;
 use tidings_node::storage::reader::EventReader;
 use tidings_node_core::StateEdit;
@@ -32,7 +34,7 @@ use tidings_types::timer::FiredTimer;
 
 use crate::admin::{Admin, unreadable};
 use crate::error::{FindError, StateError};
-use crate::rpcs::cells::{ReadState, RemoveState, SetState};
+use crate::rpcs::cells::{ListStates, ListTimers, ReadState, RemoveState, SetState, StateQuery};
 
 /// How long a read waits until the group has settled an event.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -44,19 +46,6 @@ const ASK_BYTES: usize = 256;
 const SEARCHED_TIMERS_MAX: usize = 10_000;
 /// Chunks of dead letters that are searched for a key's overdue timers.
 const SEARCHED_CHUNKS_MAX: usize = 10;
-
-/// Selects a page of keys or timers.
-#[derive(Clone, Debug)]
-pub struct StateQuery {
-    /// Only keys that start with these bytes.
-    pub prefix: Bytes,
-    /// The cursor of the previous page; empty for the first page.
-    pub cursor: Bytes,
-    /// The most items on the page, at least 1.
-    pub limit: usize,
-    /// Whether a page of keys has their open asks, and the keys that have nothing else.
-    pub with_asks: bool,
-}
 
 /// An event that a group must have settled before a caller gets its response.
 #[derive(Clone, Debug)]
@@ -210,20 +199,74 @@ impl KeyedStates<'_> {
         Ok(found)
     }
 
-    /// A page of keys with their states, in the order of their bytes, and the cursor of the next page.
+    /// A page of keys with their states, in the order of their bytes.
     ///
     /// # Errors
-    /// If the group is not stateful, or the store cannot be read.
+    /// If the group is not stateful, the store cannot be read, or a cell with some of its keys does not answer.
     pub async fn list(
         self,
         name: &GroupName,
-        StateQuery { prefix, cursor, limit, with_asks }: StateQuery,
-    ) -> Result<(Vec<KeyStateInfo>, Option<Bytes>), StateError> {
+        query: StateQuery,
+    ) -> Result<SortedPage<KeyStateInfo>, StateError> {
+        let rpc = ListStates { group: name.clone(), query: query.clone() };
+        self.of_all_cells(name, &rpc.query, Box::pin(self.list_here(name, query)), &rpc).await
+    }
+
+    /// A page of the timers that have not fired, the next timer first. With a prefix, a page can be short or empty before
+    /// the last one.
+    ///
+    /// # Errors
+    /// As [`Self::list`].
+    pub async fn timers(
+        self,
+        name: &GroupName,
+        query: StateQuery,
+    ) -> Result<SortedPage<TimerInfo>, StateError> {
+        let rpc = ListTimers { group: name.clone(), query: query.clone() };
+        self.of_all_cells(name, &rpc.query, Box::pin(self.timers_here(name, query)), &rpc).await
+    }
+
+    /// Runs a read here, and adds the pages of the other cells if they have keys of the group.
+    async fn of_all_cells<T>(
+        self,
+        name: &GroupName,
+        query: &StateQuery,
+        here: impl Future<Output = Result<SortedPage<T>, StateError>>,
+        rpc: &impl Rpc<Reply = Result<CellPage<T>, StateError>>,
+    ) -> Result<SortedPage<T>, StateError> {
+        if query.this_cell
+            || !self.node.is_spread_over_cells(name).await.map_err(FindError::from)?
+        {
+            return here.await;
+        }
+        let own = self.cell_page(here).await?;
+        self.node.page_of_all_cells(own, rpc, query.limit).await.map_err(FindError::Cell)?
+    }
+
+    /// This cell's part of a listing. It is empty if the service has not started here yet.
+    pub(crate) async fn cell_page<T>(
+        self,
+        here: impl Future<Output = Result<SortedPage<T>, StateError>>,
+    ) -> Result<CellPage<T>, StateError> {
+        let read = async {
+            match here.await {
+                Err(StateError::Find(FindError::NotFound { .. })) => Ok(SortedPage::EMPTY),
+                page => page,
+            }
+        };
+        self.node.cell_page(read).await.map_err(FindError::from)?
+    }
+
+    pub(crate) async fn list_here(
+        self,
+        name: &GroupName,
+        StateQuery { prefix, cursor, limit, with_asks, .. }: StateQuery,
+    ) -> Result<SortedPage<KeyStateInfo>, StateError> {
         let group = self.find_stateful(name).await?.id;
         let end = end_of_prefix(&prefix);
         let start = cursor.max(prefix);
         if end.as_ref().is_some_and(|end| *end <= start) {
-            return Ok((Vec::new(), None));
+            return Ok(SortedPage::EMPTY);
         }
         let range = KeyRange { start, end };
         let Page { rows, mut has_more } =
@@ -244,7 +287,6 @@ impl KeyedStates<'_> {
         // The store has counted the compressed sizes.
         let mut n_bytes = 0;
         let mut keys = Vec::new();
-        let mut last_key = None;
         for (key, row) in rows {
             if keys.len() == limit || n_bytes >= PAGE_BYTES {
                 has_more = true;
@@ -253,25 +295,21 @@ impl KeyedStates<'_> {
             let asks = asks.remove(&key).unwrap_or_default();
             n_bytes += row.as_deref().map_or(0, row_bytes) + asks.len() * ASK_BYTES;
             let row = row.map(Row::parse).transpose().map_err(unreadable)?;
-            keys.push(key_info(&key, row.unwrap_or_default(), asks));
-            last_key = Some(key);
+            let item = key_info(&key, row.unwrap_or_default(), asks);
+            keys.push(Listed { position: key.clone(), key, item });
         }
         if with_asks && let [only] = keys.as_mut_slice() {
-            self.add_timer_states(group, name, &mut only.timers).await?;
+            self.add_timer_states(group, name, &mut only.item.timers).await?;
         }
-        Ok((keys, last_key.filter(|_| has_more).map(|key| successor(&key))))
+        let next = keys.last().filter(|_| has_more).map(|last| successor(&last.key));
+        Ok(SortedPage { items: keys, next })
     }
 
-    /// A page of the timers that have not fired, the next timer first, and the cursor of the next page. With a
-    /// prefix, a page can be short or empty before the last one.
-    ///
-    /// # Errors
-    /// If the group is not stateful, or the store cannot be read.
-    pub async fn timers(
+    pub(crate) async fn timers_here(
         self,
         name: &GroupName,
         StateQuery { prefix, cursor, limit, .. }: StateQuery,
-    ) -> Result<(Vec<TimerInfo>, Option<Bytes>), StateError> {
+    ) -> Result<SortedPage<TimerInfo>, StateError> {
         let table = Table::Timers(self.find_stateful(name).await?.id);
         let n_rows_max = if prefix.is_empty() { limit } else { SEARCHED_TIMERS_MAX };
         let keys = KeyRange { start: cursor, end: None };
@@ -280,12 +318,15 @@ impl KeyedStates<'_> {
         let mut timers = Vec::new();
         for (index_key, _) in rows {
             if timers.len() == limit {
-                return Ok((timers, Some(index_key)));
+                return Ok(SortedPage { items: timers, next: Some(index_key) });
             }
-            let (timer, key) = RowTimer::parse_index_key(index_key).map_err(unreadable)?;
-            timers.extend(key.starts_with(&prefix).then(|| TimerInfo::new(&key, timer)));
+            let (timer, key) = RowTimer::parse_index_key(index_key.clone()).map_err(unreadable)?;
+            if key.starts_with(&prefix) {
+                let item = TimerInfo::new(&key, timer);
+                timers.push(Listed { position: index_key, key, item });
+            }
         }
-        Ok((timers, cursor))
+        Ok(SortedPage { items: timers, next: cursor })
     }
 
     /// Replaces the state of a key with this JSON, byte for byte, and keeps its timers and entries. The default `version` is the stored

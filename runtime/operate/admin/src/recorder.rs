@@ -112,7 +112,9 @@ impl Recorder {
             Effect::TicketMissed { group, why } => {
                 self.ticket_missed(group, group_text(group), why, clock.now())
             }
-            Effect::GroupRemoved { group } => self.remove_group(group),
+            Effect::GroupRemoved { group } | Effect::GroupRenamed { group } => {
+                self.remove_group(group)
+            }
             Effect::Paused { group, is_paused: true } => {
                 let reason = operator_pause(&group_text(group));
                 let pause = Pause { reason, since_ms: Some(clock.wall_ms()) };

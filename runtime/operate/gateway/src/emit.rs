@@ -27,6 +27,7 @@ use tidings_types::layout::headers;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::reply::{Reply, ReplyBody};
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
+use tidings_types::name::FormerNames;
 use tidings_types::name::{GroupName, INTERNAL_PREFIX, TopicName};
 use tidings_types::offset::TopicOffset;
 use tidings_types::ticket::Ticket;
@@ -116,7 +117,7 @@ impl Emitted {
     /// Sets the reply to the handled event, if it is wanted.
     fn reply(&mut self, body: ReplyBody, call: HandlerCall<'_>) -> Result<(), Problem> {
         let delivery = &call.cause.delivery;
-        if !wants_reply(delivery, call.group()) {
+        if !wants_reply(delivery, call.group(), &call.former_names()) {
             return Ok(());
         }
         let position = TopicOffset::new(delivery.topic, delivery.offset);
@@ -132,7 +133,9 @@ impl Emitted {
         let groups = later.services.iter().map(|name| GroupName::new(name.as_str()));
         let groups = groups.collect::<Result<Vec<_>, _>>().map_err(bad_ticket)?;
         let within = Duration::from_millis(later.within_ms);
-        match ticket_within(within, &call.cause.delivery, call.group(), call.node.cell_number()) {
+        let cell = call.node.cell_number();
+        match ticket_within(within, &call.cause.delivery, call.group(), &call.former_names(), cell)
+        {
             Some(ticket) => self.push_reply(&Reply::Later { ticket, groups }, call),
             None => Ok(()),
         }
@@ -375,13 +378,22 @@ impl<'a> HandlerCall<'a> {
         self.consumer.group.as_str()
     }
 
+    fn former_names(self) -> FormerNames {
+        self.node.catalog().groups.former_names(self.group())
+    }
+
     /// Whether the handler reacts to a dead letter.
     fn is_reaction(self) -> bool {
         self.cause.delivery.given_up.is_some()
     }
 
     fn derived_ids(self) -> DerivedIds {
-        let ids = DerivedIds::new(self.group(), &self.cause.topic, &self.cause.delivery.event);
+        let former_names = self.former_names();
+        let ids = DerivedIds::new(
+            former_names.original(self.group()),
+            &self.cause.topic,
+            &self.cause.delivery.event,
+        );
         if self.is_reaction() { ids.for_dead_letter() } else { ids }
     }
 

@@ -81,6 +81,7 @@ handlers! {
     WaitUntilSettled: UpToDateNode, state::wait;
     ChangeService: Leader, services::change;
     RemoveService: Leader, services::remove;
+    RenameService: Leader, services::rename;
     PauseService: Leader, services::pause;
     ResumeService: Leader, services::resume;
     Seek: Leader, services::seek;

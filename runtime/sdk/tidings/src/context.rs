@@ -12,6 +12,7 @@ use tidings_actors::service;
 use tidings_actors::service::child_actor::ActorSlot;
 use tidings_actors::telemetry::handler_journal::HandlerJournal;
 use tidings_types::id::NodeId;
+use tidings_types::name::FormerNames;
 use tidings_types::name::{GroupName, service_of};
 
 use crate::active_steps::StopSignal;
@@ -26,6 +27,8 @@ pub(crate) const SERVICES_DIR: &str = "services";
 #[derive(Clone, Debug)]
 pub struct ServiceContext {
     pub(crate) group: GroupName,
+    /// The group's earlier names. Only the context of a worker is sure to have them, because it starts after the join.
+    pub(crate) former_names: FormerNames,
     node: NodeId,
     data_dir: PathBuf,
     publisher: Publisher,
@@ -56,6 +59,7 @@ impl ServiceContext {
         let (service, _) = service_of(context.group.as_str());
         Self {
             group: context.group.clone(),
+            former_names: context.handle.catalog().groups.former_names(context.group.as_str()),
             node: context.node,
             data_dir: context.data_dir.clone(),
             publisher: Publisher::new(context.handle.clone(), service),
@@ -84,6 +88,11 @@ impl ServiceContext {
     /// Identifies the handler of the answers to a type of requests, if the plan has one.
     pub(crate) fn handler_of_answers(&self, request_type: &str) -> Option<usize> {
         self.answer_handlers.get(request_type).copied()
+    }
+
+    /// The name from which IDs and timer tokens derive. A rename does not change it.
+    pub(crate) fn original_name(&self) -> &str {
+        self.former_names.original(self.service())
     }
 
     pub(crate) fn propagated(&self) -> &[&'static str] {

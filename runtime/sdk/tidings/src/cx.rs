@@ -286,7 +286,7 @@ impl StateCx {
             ));
         }
         let Metadata { topic, delivery } = &cx.metadata;
-        let token = || timer_token(cx.context.service(), topic, &delivery.event);
+        let token = || timer_token(cx.context.original_name(), topic, &delivery.event);
         mem::take(edits).apply(row, delivery.revision_origin(), token).map_err(Failure::unstorable)
     }
 }

@@ -122,7 +122,7 @@ impl Emitted {
 
     fn ids(&mut self, cause: &Metadata, context: &ServiceContext) -> &mut DerivedIds {
         self.ids.get_or_insert_with(|| {
-            let ids = DerivedIds::new(context.service(), &cause.topic, &cause.delivery.event);
+            let ids = DerivedIds::new(context.original_name(), &cause.topic, &cause.delivery.event);
             Box::new(if self.is_for_dead_letter { ids.for_dead_letter() } else { ids })
         })
     }

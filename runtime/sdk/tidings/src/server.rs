@@ -60,7 +60,9 @@ impl Server {
                 .filter(|file| !file.as_os_str().is_empty()),
             certs: cluster.certs.clone(),
         });
-        let store_memory_bytes = usize::try_from(config.node.store_memory).unwrap_or(usize::MAX);
+        // A size of 0 lets the node choose.
+        let chosen =
+            |n_bytes: u64| (n_bytes > 0).then(|| usize::try_from(n_bytes).unwrap_or(usize::MAX));
         let recorder = Arc::<Recorder>::default();
         let mut options = NodeOptions {
             node,
@@ -73,8 +75,9 @@ impl Server {
                 .map_or(ClusterVersion::NEWEST, |it| it.min(ClusterVersion::NEWEST)),
             relaxed: config.replica.timeouts == TimeoutProfile::Relaxed,
             drain_timeout: config.node.drain_timeout,
-            payload_bytes: usize::try_from(config.delivery.bytes).unwrap_or(usize::MAX),
-            store_memory_bytes: (store_memory_bytes > 0).then_some(store_memory_bytes),
+            memory_bytes: chosen(config.node.memory),
+            payload_bytes: chosen(config.delivery.bytes),
+            store_memory_bytes: chosen(config.node.store_memory),
             retention: Retention { age, bytes, idle_service, archive_after },
             wipe_within,
             step_history: config.retention.step_history,

@@ -202,7 +202,6 @@ export interface components {
             version: number | null;
         };
         KeyStatePage: {
-            cell?: number | undefined;
             cursor: string | null;
             keys: components["schemas"]["KeyState"][];
         };
@@ -234,6 +233,7 @@ export interface components {
             is_last_attempt?: boolean | undefined;
             key?: string | undefined;
             offset: number;
+            original_service?: string | undefined;
             partition?: number | undefined;
             run?: number | undefined;
             state?: components["schemas"]["LeasedState"] | undefined;

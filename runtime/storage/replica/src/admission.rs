@@ -1,8 +1,9 @@
-//! Admission: which proposals a leader takes while disks are full, or while stores cannot flush fast enough.
+//! Admission: which proposals a leader takes while disks are full, stores cannot flush fast enough, or memory is low.
 //!
 //! Only the proposals that need the missing resource wait, so the commands that free it always pass.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use tidings_log::DiskSpace;
 use tidings_types::cron::ScheduleChange;
@@ -15,7 +16,7 @@ use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions};
 use tidings_types::layout::records::Records;
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::layout::transfer::MoveCommand;
-use tidings_types::limits::STORE_BUFFER_BYTES_MAX;
+use tidings_types::limits::{LOW_MEMORY_BYTES_PER_SECOND, STORE_BUFFER_BYTES_MAX};
 
 use crate::disk_health::BufferLevel;
 use crate::interface::Proposal;
@@ -126,6 +127,34 @@ fn need_of(command: &Command) -> Need {
         | Command::DiscardJournals { .. }
         | Command::DiscardDeadLetters { .. } => Need::Relief,
         _ => Need::Control,
+    }
+}
+
+/// Slows down the proposals that add data, while a node is low on memory.
+///
+/// It does not stop them, because a service in the node's process may hold the memory, and would then stop the cluster
+/// for good.
+#[derive(Debug, Default)]
+pub(crate) struct Throttle {
+    /// The time until which the admitted bytes have used up the rate.
+    busy_until: Duration,
+}
+
+impl Throttle {
+    /// How far ahead of the rate proposals may be, so that small ones can share a log entry.
+    const BURST: Duration = Duration::from_millis(100);
+
+    pub(crate) fn admit(&mut self, proposal: &Proposal, now: Duration) -> bool {
+        if need(proposal) != Need::Growth {
+            return true;
+        }
+        if self.busy_until > now + Self::BURST {
+            return false;
+        }
+        let n_bytes = u32::try_from(proposal.body.len()).expect("a proposal fits into an entry");
+        let cost = Duration::from_secs(1) * n_bytes / LOW_MEMORY_BYTES_PER_SECOND;
+        self.busy_until = self.busy_until.max(now) + cost;
+        true
     }
 }
 
@@ -296,6 +325,18 @@ mod tests {
         ] {
             assert_eq!(admitted(proposal(SectionKind::Command, command.encode())), [true, true]);
         }
+    }
+
+    #[test]
+    fn low_memory_slows_down_events_and_lets_outcomes_pass() {
+        let events = proposal(SectionKind::Records, vec![0; 10_000]);
+        let mut throttle = Throttle::default();
+        let mut n_bytes = 0;
+        for now in (0..10_000).map(Duration::from_millis) {
+            n_bytes += if throttle.admit(&events, now) { 10_000 } else { 0 };
+            assert!(throttle.admit(&row(1, 9), now));
+        }
+        assert_eq!(n_bytes / LOW_MEMORY_BYTES_PER_SECOND, 10);
     }
 
     #[test]

@@ -1,10 +1,12 @@
-//! The health of a replica's disk, which a follower reports in each reply to a heartbeat.
+//! The health of a replica's disk and memory, which a follower reports in each reply to a heartbeat.
 //!
 //! ```text
 //!   bits 0-1 disk space · 2-3 buffer level · 4 corrupted · 5-7 class of the sync time · 8-39 spare space in units of 64 KiB
+//!   bits 40-43 memory scale · 44 low on memory
 //! ```
 
 use tidings_log::DiskSpace;
+use tidings_types::memory_scale::MemoryScale;
 
 use crate::disk_speed::SyncClass;
 
@@ -39,6 +41,15 @@ pub(crate) struct DiskHealth {
     pub(crate) buffer: BufferLevel,
     pub(crate) is_corrupted: bool,
     pub(crate) sync_class: SyncClass,
+    pub(crate) memory: MemoryHealth,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct MemoryHealth {
+    /// The scale for the node's own memory budget.
+    pub(crate) scale: MemoryScale,
+    /// Whether the node's process is close to that budget.
+    pub(crate) is_low: bool,
 }
 
 impl DiskHealth {
@@ -53,6 +64,8 @@ impl DiskHealth {
             | u64::from(self.is_corrupted) << 4
             | self.sync_class.to_bits() << 5
             | n_units << 8
+            | u64::from(self.memory.scale.to_bits()) << 40
+            | u64::from(self.memory.is_low) << 44
     }
 
     pub(crate) const fn of_bits(bits: u64) -> Self {
@@ -62,7 +75,7 @@ impl DiskHealth {
                 1 => DiskSpace::PublishPaused,
                 _ => DiskSpace::DeliveryPaused,
             },
-            spare_bytes: (bits >> 8) * SPARE_UNIT_BYTES,
+            spare_bytes: (bits >> 8 & u32::MAX as u64) * SPARE_UNIT_BYTES,
             buffer: match bits >> 2 & 3 {
                 0 => BufferLevel::Low,
                 1 => BufferLevel::High,
@@ -70,6 +83,10 @@ impl DiskHealth {
             },
             is_corrupted: bits >> 4 & 1 == 1,
             sync_class: SyncClass::of_bits(bits >> 5),
+            memory: MemoryHealth {
+                scale: MemoryScale::of_bits((bits >> 40) as u8),
+                is_low: bits >> 44 & 1 == 1,
+            },
         }
     }
 }

@@ -89,7 +89,12 @@ impl FlushSchedule {
         let spare_bytes = reader.spare_bytes();
         let flush_bytes = (spare_bytes / 8).max(FLUSH_BYTES_MIN).min(self.flush_bytes as u64);
         // The buffer may have deletions, which free space only in the file.
-        let is_urgent = || spare_bytes < DISK_LOW_BYTES && n_bytes > 0 || store.needs_compaction();
+        let is_urgent = || {
+            spare_bytes < DISK_LOW_BYTES && n_bytes > 0
+                || consensus.memory.is_low && n_bytes >= FLUSH_BYTES_MIN
+                || store.needs_compaction()
+                || store.may_shrink()
+        };
         let is_wanted = match self.phase {
             Phase::Idle => {
                 self.checkpoint.is_some()

@@ -101,6 +101,8 @@ pub enum Input {
     Gathered,
     /// Callers at this follower wait for committed entries, so a leader tells it of commits without a delay.
     FollowerWaits(NodeId),
+    /// Whether the process is close to its memory budget. Meanwhile, the leader throttles publishers.
+    LowOnMemory(bool),
     /// [`DiskTask::Wipe`] has succeeded.
     WipeTaskDone {
         /// The task that continues it, if work remains.

@@ -8,6 +8,7 @@ use tidings_types::limits::{
     SHARD_UNCOMMITTED_BYTES_MAX, STEP_HISTORY, STORE_BUFFER_BYTES_MAX, STORE_CACHE_BYTES,
     STORE_FLUSH_BYTES, TAIL_PINNED_BYTES_MAX, WIPE_WITHIN,
 };
+use tidings_types::memory_scale::MemoryScale;
 use tidings_types::retention::Retention;
 use tidings_types::version::ClusterVersion;
 
@@ -52,6 +53,8 @@ pub struct ReplicaOptions {
     pub buffer_bytes_max: usize,
     /// The memory for the pages of the store's file.
     pub cache_bytes: usize,
+    /// The scale for this node's memory budget. The quotas of the replicated state follow the smallest scale of all voters.
+    pub memory_scale: MemoryScale,
     /// The limits for a disk with these spare bytes. A simulation scales them down to the size of its events.
     pub quota_limits: fn(u64) -> QuotaLimits,
 }
@@ -112,6 +115,7 @@ impl ReplicaOptions {
             flush_bytes,
             buffer_bytes_max,
             cache_bytes: STORE_CACHE_BYTES,
+            memory_scale: MemoryScale::FULL,
             quota_limits: QuotaLimits::of_spare,
         }
     }

@@ -30,7 +30,7 @@ use tidings_types::id::NodeId;
 use tidings_types::offset::{EntryId, LogIndex, Term};
 
 use crate::catch_up::CatchUp;
-use crate::disk_health::DiskHealth;
+use crate::disk_health::{DiskHealth, MemoryHealth};
 use crate::disk_speed::SyncTimes;
 use crate::election_timeouts::{ElectionState, ElectionTimeouts};
 use crate::first_election::FirstElection;
@@ -84,6 +84,7 @@ pub(crate) struct Consensus {
     slow_hand_over: Option<(Term, Duration)>,
     store: Store,
     buffer_bytes_max: usize,
+    pub(crate) memory: MemoryHealth,
     elections: ElectionTimeouts,
     first_election: FirstElection,
     leader_lease: LeaderLease,
@@ -182,6 +183,7 @@ impl Consensus {
             last_heartbeat: None,
             catch_up: CatchUp::new(options.timeouts),
             acked: BTreeMap::new(),
+            memory: MemoryHealth { scale: options.memory_scale, is_low: false },
             disks: BTreeMap::new(),
             followers: Followers::new(options.timeouts),
             windows: BTreeMap::new(),

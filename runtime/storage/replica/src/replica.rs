@@ -27,12 +27,13 @@ use tidings_types::disk_quota::{DiskQuotas, QuotaLimits};
 use tidings_types::id::{NodeId, Token};
 use tidings_types::layout::entry::CommitMark;
 use tidings_types::limits::TICK;
+use tidings_types::memory_scale::MemoryScale;
 use tidings_types::offset::{EntryId, LogIndex, Term};
 use tidings_types::retention::Retention;
 use tidings_types::seam::TurnTime;
 use tidings_types::version::ClusterVersion;
 
-use crate::admission::BufferQuotas;
+use crate::admission::{BufferQuotas, Throttle};
 use crate::apply::{Applier, topic_starts};
 use crate::archive_repair::ArchiveRepair;
 use crate::archive_schedule::ArchiveSchedule;
@@ -83,6 +84,9 @@ pub struct Replica {
     quotas_due: (Duration, u64),
     /// The quotas that this leader has proposed. No other quotas are proposed until these are applied or lost.
     proposed_quotas: Option<DiskQuotas>,
+    /// The same for the scale of the memory quotas.
+    proposed_scale: Option<MemoryScale>,
+    throttle: Throttle,
     quota_limits: fn(u64) -> QuotaLimits,
     step_history: Duration,
     checkpoints: CheckpointSchedule,
@@ -159,6 +163,8 @@ impl Replica {
             majority: DiskHealth::default(),
             quotas_due: Default::default(),
             proposed_quotas: None,
+            proposed_scale: None,
+            throttle: Throttle::default(),
             quota_limits: options.quota_limits,
             step_history: options.step_history,
             checkpoints,
@@ -211,6 +217,7 @@ impl Replica {
             Input::Wake => self.wake(now),
             Input::Gathered => self.proposals.end_gathering(),
             Input::FollowerWaits(follower) => self.consensus.follower_waits(follower),
+            Input::LowOnMemory(is_low) => self.consensus.memory.is_low = is_low,
             Input::Message { from, bytes } => {
                 if let Err(corruption) = self.message(from, bytes, now, out) {
                     return self.halt(corruption, out);

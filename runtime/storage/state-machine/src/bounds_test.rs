@@ -155,11 +155,17 @@ fn number_of_topics_is_limited() {
     assert_eq!((state.topics().all().count(), state.groups().all().count()), (TOPICS_MAX - 1, 0));
     // A repeated topic counts once.
     let twice = ["new".to_owned(), "new".to_owned(), "topic-7".to_owned()];
-    assert_eq!(create_group(&mut state, "group", &twice), Ok(CommandReply::Group(GROUP)));
+    assert_eq!(
+        create_group(&mut state, "group", &twice),
+        Ok(CommandReply::Group(GROUP, Default::default()))
+    );
     let name = TopicName::new("one-more").unwrap();
     let refused = command(&mut state, Command::CreateTopic { name, creator: None });
     assert_eq!(refused, Err(Refused::TooManyTopics));
-    assert_eq!(create_group(&mut state, "group", &twice), Ok(CommandReply::Group(GROUP)));
+    assert_eq!(
+        create_group(&mut state, "group", &twice),
+        Ok(CommandReply::Group(GROUP, Default::default()))
+    );
 }
 
 /// A malformed entry must change nothing, so that the replica can stop there. An entry without data

@@ -555,12 +555,20 @@ impl Model {
             | Command::SendRequests { .. } => {
                 unreachable!("the model has no requests; `asks_test.rs` covers tickets and asks")
             }
+            Command::SetMemoryScale(_) | Command::RenameGroup { .. } => {
+                unreachable!(
+                    "the model has fixed quotas and names; `rename_test.rs` covers renames"
+                )
+            }
             Command::CreateTopic { name, creator: None } => {
                 let is_new = self.topic(&name).is_none();
                 Ok(CommandReply::Topic { topic: self.ensure_topic(name), is_new })
             }
             Command::CreateGroup { name, topics, start, types, credential: None } => {
-                Ok(CommandReply::Group(self.create_group(name, topics, start, types)))
+                Ok(CommandReply::Group(
+                    self.create_group(name, topics, start, types),
+                    Default::default(),
+                ))
             }
             Command::Unsubscribe { group, topic } => self.unsubscribe(group, topic),
             Command::ForgetType { group, filters, .. } => self.forget_type(group, &filters),

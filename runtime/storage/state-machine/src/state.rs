@@ -35,6 +35,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tidings_types::disk_quota::DiskQuotas;
 use tidings_types::id::{GroupId, Incarnation, NodeId};
+use tidings_types::memory_scale::MemoryScale;
 use tidings_types::name::GroupName;
 use tidings_types::offset::LogIndex;
 use tidings_types::version::ClusterVersion;
@@ -99,8 +100,13 @@ pub struct StateMachine {
     pub(crate) losses: Losses,
     pub(crate) disk_quotas: DiskQuotas,
     pub(crate) erasures: Erasures,
+    /// The scale of all quotas on memory. The tables that enforce them have copies.
+    pub(crate) memory_scale: MemoryScale,
     #[serde(skip)]
     pub(crate) group_ids: Arc<BTreeMap<GroupName, GroupId>>,
+    /// The renamed groups by their former names.
+    #[serde(skip)]
+    pub(crate) renamed_ids: Arc<BTreeMap<GroupName, GroupId>>,
     #[serde(skip)]
     pub(crate) readers: Readers,
     #[serde(skip)]
@@ -143,13 +149,29 @@ impl StateMachine {
         &self.sources
     }
 
+    /// The fraction of their full sizes that the quotas on memory have.
+    pub const fn memory_scale(&self) -> MemoryScale {
+        self.memory_scale
+    }
+
+    /// Resizes the quotas on memory. Remembered IDs and answers shrink with their next insertion. Requests, asks and
+    /// steps are kept, and new ones wait until their usage has fallen.
+    pub(crate) const fn set_memory_scale(&mut self, scale: MemoryScale) {
+        self.memory_scale = scale;
+        self.recent_ids.scale = scale;
+        self.requests.scale = scale;
+        self.requests.answers.scale = scale;
+        self.asks.scale = scale;
+        self.quota.scale = scale;
+    }
+
     /// Checks in debug builds that the parts of the state agree. It reads all groups, so it runs only at Checkpoint
     /// entries, where a replica encodes them anyway.
     pub(crate) fn check_invariants(&self) {
         if !cfg!(debug_assertions) {
             return;
         }
-        let mut quota = Quota::default();
+        let mut quota = Quota::new(self.memory_scale);
         for (id, group) in &self.groups {
             assert!(
                 group.is_sound(&self.topics, &mut quota),

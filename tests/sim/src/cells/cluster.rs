@@ -356,9 +356,8 @@ impl Cluster {
             env.note(|| format!("cell {}   answers {id} with {answer:?}", self.number));
             match answer {
                 Answer::Replied(json) if *json == *id => env.stats.answers += 1,
-                // A ticket names a position, at which the restored cell has another event.
-                // If a move asks for such a ticket, the caller learns of its loss before the deadline.
-                Answer::Expired | Answer::Unavailable if ledger.lost_tickets.contains(id) => {
+                // A move asks for a ticket by its position alone, at which the restored cell has another event.
+                Answer::Unavailable if ledger.lost_tickets.contains(id) => {
                     env.stats.expired_tickets += 1
                 }
                 Answer::Unavailable if ledger.may_lose_answer(id, request.key(), env) => {

@@ -36,7 +36,7 @@ pub(crate) fn create(node: &mut Node<'_>) -> Result<(), Stop> {
         credential: None,
     };
     let result = node.command(Input::Request { request: command.into(), reply: () })?;
-    if result != Ok(CommandReply::Group(GROUP)) {
+    if !matches!(result, Ok(CommandReply::Group(GROUP, _))) {
         return Err(Stop::wrong(format!("the group cannot be created: {result:?}")));
     }
     node.serve(GROUP)

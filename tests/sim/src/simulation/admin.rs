@@ -260,7 +260,7 @@ impl Simulation {
             {
                 self.fail(format!("a cancellation is refused: {refused}"));
             }
-            Ok(CommandReply::Group(group)) => {
+            Ok(CommandReply::Group(group, _)) => {
                 self.admin.groups.push(group);
                 (0..self.nodes.len()).for_each(|at| self.schedule(at, 0, ProcessEvent::Join));
             }

@@ -13,11 +13,11 @@ use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
     ALL_CLAIMS_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SOURCE_OFFSETS_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX,
     ALL_TYPES_MAX, CREDENTIAL_INSTANCES_MAX, CREDENTIALS_MAX, DEAD_LETTER_BYTES_MAX,
-    GROUP_CLAIMS_MAX, GROUP_PATTERNS_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX,
-    INSTANCES_MAX, OPEN_REQUESTS_BYTES_MAX, OWNER_SCHEMA_BYTES_MAX, PERMISSIONS_MAX,
-    SCHEMA_BYTES_MAX, SOURCES_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
+    FORMER_NAMES_MAX, GROUP_CLAIMS_MAX, GROUP_PATTERNS_MAX, GROUP_SUBSCRIPTIONS_MAX,
+    GROUP_TYPES_MAX, GROUPS_MAX, INSTANCES_MAX, OPEN_REQUESTS_BYTES_MAX, OWNER_SCHEMA_BYTES_MAX,
+    PERMISSIONS_MAX, SCHEMA_BYTES_MAX, SOURCES_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
 };
-use crate::name::{CredentialName, TopicName};
+use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{LogIndex, Offset};
 use crate::quota::QuotaExceeded;
 use crate::retry::RetryClass;
@@ -240,8 +240,8 @@ pub enum Refused {
     NeedsUpgrade { needed: ClusterVersion },
     /// It concerns one request. The other events of its batch are stored.
     #[error(
-        "the caller has used up its quota of open requests to this service, which is at most a quarter of {} MiB; \
-         try again when the service has answered some of them",
+        "the caller has used up its quota of open requests to this service, which is at most a quarter of {} MiB, \
+         and less on nodes with little memory; try again when the service has answered some of them",
         OPEN_REQUESTS_BYTES_MAX >> 20
     )]
     TooManyOpenRequests,
@@ -263,6 +263,43 @@ pub enum Refused {
     TooManyCancellations,
     #[error("waiting for the leader to load spilled asks from disk")]
     LoadingAsks,
+    #[error(
+        "the topic has used up its disk quota in cell {cell}; `tidings status` there says how to free space"
+    )]
+    FullInCell { cell: u16 },
+    #[error(transparent)]
+    Rename(Box<RenameRefused>),
+}
+
+/// Why a service cannot be renamed, or cannot have a name. The order is persisted.
+#[derive(Clone, Debug, PartialEq, Eq, Error, serde::Serialize, serde::Deserialize)]
+pub enum RenameRefused {
+    #[error(
+        "a service named {name} already exists; if it was deployed before the rename, stop it and see `tidings service rm {name} --dry-run`"
+    )]
+    NameTaken { name: GroupName },
+    #[error(
+        "the service {former} was renamed to {current}; deploy it under that name, or rename it back with `tidings service rename {current} {former}`"
+    )]
+    Renamed { former: GroupName, current: GroupName },
+    #[error("{name} is the name of a broadcast service or a bridge, which cannot be renamed")]
+    NotAService { name: GroupName },
+    #[error("the name {name} is too long for the service's timer topic, tick topic or schedules")]
+    NameTooLong { name: GroupName },
+    #[error("services cannot be renamed in cells, because the cells identify them by name")]
+    InCell,
+    #[error("the cluster already remembers {FORMER_NAMES_MAX} former names of services")]
+    TooManyRenames,
+    #[error(
+        "the service reads {topic} from a broker, which keeps its position under the service's name"
+    )]
+    AtBroker { topic: String },
+}
+
+impl From<RenameRefused> for Refused {
+    fn from(refused: RenameRefused) -> Self {
+        Self::Rename(Box::new(refused))
+    }
 }
 
 impl DiskQuotas {
@@ -275,9 +312,19 @@ impl DiskQuotas {
             Ok(())
         } else if self.is_disk_full {
             Err(Refused::DiskFull)
+        } else if let Some(&cell) = self.full_elsewhere.get(&topic) {
+            Err(Refused::FullInCell { cell })
         } else {
             Err(Refused::DiskQuotaUsedUp { quota_bytes: self.quota_bytes })
         }
+    }
+
+    /// Checks that a shared topic may get events that another cell has already accepted.
+    pub fn check_arrival(&self, topic: TopicId) -> Result<(), Refused> {
+        if self.overflowing.contains(&topic) {
+            return self.check_topic(topic, EventTiming::Immediate);
+        }
+        Ok(())
     }
 
     /// Checks that a topic may get the events, or the scheduled events, that a handler has emitted.
@@ -327,6 +374,7 @@ impl Refused {
             | Self::ScheduleFull
             | Self::DiskQuotaUsedUp { .. }
             | Self::DiskFull
+            | Self::FullInCell { .. }
             | Self::TooManyInstances
             | Self::TooManyClaims
             | Self::TooManyOpenRequests
@@ -362,6 +410,7 @@ impl Refused {
             | Self::InstanceClosed
             | Self::Forbidden(_)
             | Self::Cron(_)
+            | Self::Rename(_)
             | Self::Cell(_)
             | Self::ForeignKey(_)
             | Self::HistoryPurged { .. }

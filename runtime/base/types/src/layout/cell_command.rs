@@ -47,6 +47,8 @@ pub enum CellCommand {
     Mirror(Mirrored),
     /// Records that the mirrors of these topics are no longer kept current, unless they have a read model again.
     EndMirrors(BTreeSet<TopicId>),
+    /// Replaces the shared topics that have used up their disk quota in another cell, each with that cell.
+    SetFullElsewhere(BTreeMap<TopicId, u16>),
 }
 
 impl From<MoveCommand> for CellCommand {
@@ -63,6 +65,7 @@ impl CellCommand {
             Self::Move(command) => command.attachments_mut(),
             Self::Join { .. }
             | Self::Admit
+            | Self::SetFullElsewhere(_)
             | Self::EndMirrors(_)
             | Self::Sent(_)
             | Self::Confirm { .. }

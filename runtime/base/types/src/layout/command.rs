@@ -34,6 +34,7 @@ use crate::filter::EventFilters;
 use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use crate::layout::cell_command::CellCommand;
 use crate::layout::journal::EndedJournalRef;
+use crate::memory_scale::MemoryScale;
 use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use crate::retention::{ArchivedSize, Retention, TopicRetention};
@@ -388,6 +389,14 @@ pub enum Command {
     // Spilled asks
     /// Returns spilled asks to memory. Rows that their pages do not expect next are ignored.
     LoadAsks { rows: Vec<(PageRow, Bytes)> },
+
+    // Memory
+    /// Resizes the memory quotas of the replicated state. The leader proposes it when the smallest budget changes.
+    SetMemoryScale(MemoryScale),
+
+    // Renaming
+    /// Renames a group without members, together with its internal topics, schedules, schemas and permissions.
+    RenameGroup { group: GroupId, name: GroupName },
 }
 
 /// A party that has a [quota](crate::quota) of the topics. The order is persisted.
@@ -601,6 +610,8 @@ impl Command {
             | Self::SendRequests { .. }
             | Self::DiscardAsks { .. }
             | Self::LoadAsks { .. }
+            | Self::SetMemoryScale(_)
+            | Self::RenameGroup { .. }
             | Self::Checkpoint
             | Self::Purge { .. }
             | Self::RaiseVersion(_) => ClusterVersion::FIRST,
@@ -710,6 +721,8 @@ impl Command {
             | Self::ExpireTickets { .. }
             | Self::DiscardAsks { .. }
             | Self::LoadAsks { .. }
+            | Self::SetMemoryScale(_)
+            | Self::RenameGroup { .. }
             | Self::Checkpoint
             | Self::Purge { .. }
             | Self::RaiseVersion(_) => &mut [],

@@ -24,6 +24,7 @@ use crate::filter::{EventFilter, EventFilters};
 use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, ShardId, TopicId};
 use crate::id::{InstanceNonce, TypeHash};
 use crate::layout::command::{CredentialChange, ReplayEmits, TopicCreator};
+use crate::memory_scale::MemoryScale;
 use crate::name::CredentialName;
 use crate::name::{GroupName, ScheduleName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset, Position, Term, TopicOffset};
@@ -312,7 +313,13 @@ fn dead_letter_changes() -> impl Strategy<Value = Command> {
                 burst_allowances,
                 reply_limits: [(group, quota_bytes)].into(),
                 is_disk_full,
+                ..DiskQuotas::default()
             })
+        }),
+        any::<usize>().prop_map(|it| Command::SetMemoryScale(MemoryScale::of_budget(it))),
+        group().prop_map(|group| Command::RenameGroup {
+            group,
+            name: GroupName::new("ledger").unwrap()
         }),
     ]
 }
@@ -491,6 +498,8 @@ fn kind_of(command: &Command) -> u8 {
         Command::GiveUpEvents { .. } => 53,
         Command::DiscardJournals { .. } => 54,
         Command::LoadAsks { .. } => 55,
+        Command::SetMemoryScale(_) => 56,
+        Command::RenameGroup { .. } => 57,
     }
 }
 

@@ -26,7 +26,7 @@ use crate::answer::Answer;
 use crate::event::NewEvent;
 use crate::id::{ProducerId, Sequence};
 use crate::limits::{REPLY_BYTES_MAX, TICKET_GROUPS_MAX};
-use crate::name::GroupName;
+use crate::name::{FormerNames, GroupName};
 use crate::offset::{Offset, TopicOffset};
 use crate::ticket::{Ticket, request_identity};
 
@@ -75,6 +75,14 @@ pub enum BadReply {
     TooLarge { n_bytes: usize },
     #[error("a ticket names {n_groups} services; the limit is {TICKET_GROUPS_MAX}")]
     TooManyGroups { n_groups: usize },
+}
+
+/// The name under which an event asks a group: one of its former names, or else its current name.
+pub fn asked_name<'a>(event: &'a Event, current: &'a str, former: &FormerNames) -> &'a str {
+    match event.reply_address() {
+        Some(address) if former.contains(address.group) => address.group,
+        _ => current,
+    }
 }
 
 /// Whether the publisher of an event has asked this group for a reply. Other replies need not be encoded.

@@ -4,24 +4,45 @@ use std::collections::BTreeMap;
 
 use parking_lot::RwLock;
 use tidings_types::id::GroupId;
-use tidings_types::name::GroupName;
+use tidings_types::name::{FormerNames, GroupName};
 
 /// The names of the groups that this process knows.
 #[derive(Debug, Default)]
 pub struct GroupTable {
     names: RwLock<BTreeMap<GroupId, GroupName>>,
     n_removals: RwLock<BTreeMap<GroupId, u64>>,
+    /// The renamed groups, by their current names.
+    former_names: RwLock<BTreeMap<GroupName, FormerNames>>,
 }
 
 impl GroupTable {
     pub fn insert(&self, group: GroupId, name: &GroupName) {
         let mut names = self.names.write();
-        names.entry(group).or_insert_with(|| name.clone());
+        if names.get(&group) != Some(name) {
+            names.insert(group, name.clone());
+        }
+    }
+
+    pub fn set_former_names(&self, name: &GroupName, former: FormerNames) {
+        let mut former_names = self.former_names.write();
+        if former.as_slice().is_empty() {
+            former_names.remove(name);
+        } else {
+            former_names.insert(name.clone(), former);
+        }
+    }
+
+    /// The earlier names of the group with this name. An instance learns them when it joins the group.
+    pub fn former_names(&self, name: &str) -> FormerNames {
+        self.former_names.read().get(name).cloned().unwrap_or_default()
     }
 
     /// Forgets a group that was removed.
     pub fn remove(&self, group: GroupId) {
-        self.names.write().remove(&group);
+        let name = self.names.write().remove(&group);
+        if let Some(name) = name {
+            self.former_names.write().remove(&name);
+        }
         self.n_removals.write().remove(&group);
     }
 

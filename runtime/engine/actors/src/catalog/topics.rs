@@ -94,7 +94,10 @@ impl TopicTable {
 
     pub fn insert(&self, name: TopicName, id: TopicId) {
         let mut inner = self.inner.write();
-        inner.names.insert(id, name.clone());
+        // The internal topics of a service are renamed with it.
+        if let Some(former) = inner.names.insert(id, name.clone()) {
+            inner.ids.remove(&former);
+        }
         inner.ids.insert(name, id);
     }
 

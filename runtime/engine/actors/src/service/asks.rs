@@ -21,6 +21,7 @@ use tidings_types::layout::reply::{self, BadReply, Reply};
 use tidings_types::limits::{
     ASK_CONTEXT_BYTES_MAX, ASK_DIRECT_BYTES_MAX, CALL_ASKS_MAX, REQUEST_OPEN_MAX,
 };
+use tidings_types::name::FormerNames;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::TopicOffset;
 use tidings_types::seam::millis;
@@ -315,7 +316,8 @@ impl Draft {
 }
 
 /// Whether a caller would get the reply of this group. The answer for an event that is given up is its error.
-pub fn wants_reply(request: &Delivery, group: &str) -> bool {
+pub fn wants_reply(request: &Delivery, group: &str, former: &FormerNames) -> bool {
+    let group = reply::asked_name(&request.event, group, former);
     request.given_up.is_none() && reply::is_wanted(&request.event, group)
 }
 
@@ -324,8 +326,10 @@ pub fn ticket_within(
     within: Duration,
     request: &Delivery,
     group: &str,
+    former: &FormerNames,
     cell: u16,
 ) -> Option<Ticket> {
+    let group = reply::asked_name(&request.event, group, former);
     let position = TopicOffset::new(request.topic, request.offset);
     let (ticket, asked_ms) = reply::ticket_of(&request.event, position, group, cell)?;
     let deadline_ms = Some(asked_ms.saturating_add(millis(within)));

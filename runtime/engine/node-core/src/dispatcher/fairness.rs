@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod bounds_test;
 pub(super) mod budget;
+pub(super) mod local_limit;
 #[cfg(test)]
 mod priorities_test;
 pub(super) mod priority_classes;

@@ -47,6 +47,7 @@ use crate::dispatcher::failures::event_history::EventHistory;
 use crate::dispatcher::failures::member_health::MemberHealth;
 use crate::dispatcher::failures::tail::Successes;
 use crate::dispatcher::fairness::budget::Budget;
+use crate::dispatcher::fairness::local_limit::{CellShare, LocalLimit};
 use crate::dispatcher::fairness::priority_classes::{ClassTurns, Priorities, PriorityClass};
 use crate::dispatcher::fairness::tenants::{Rounds, Tenants};
 use crate::dispatcher::fairness::token_bucket::TokenBucket;
@@ -80,8 +81,10 @@ pub(super) struct Scheduler {
     /// The monotonic time of the first turn.
     first_mono_ms: Option<u64>,
     /// The limit of the whole group, and the tokens of its rate.
-    limit: Limit,
+    limit: LocalLimit,
     bucket: TokenBucket,
+    /// The part of the declared limits that this cluster gets.
+    pub(super) cell_share: CellShare,
     /// Events that are given up and have their turn to become a dead letter.
     given_up: BTreeSet<TrackedId>,
     poison_events: PoisonEvents,
@@ -225,7 +228,8 @@ impl Scheduler {
         self.types.update(remembered, members);
         let declarations = members.iter().map(|(_, declaration)| declaration);
         let limits = declarations.clone().map(|declaration| declaration.limit);
-        let limit = limits.fold(Limit::default(), Limit::strictest);
+        let limit =
+            LocalLimit::new(limits.fold(Limit::default(), Limit::strictest), self.cell_share);
         if limit.rate != self.limit.rate {
             self.bucket.change_rate(limit.rate, self.turn.mono_ms);
         }
@@ -233,7 +237,7 @@ impl Scheduler {
         let tenant_limit = declarations.filter_map(|it| it.tenant_limit).reduce(|first, other| {
             TenantLimit { limit: first.limit.strictest(other.limit), ..first }
         });
-        if self.tenants.set_limit(tenant_limit, self.turn.mono_ms) {
+        if self.tenants.set_limit(tenant_limit, self.cell_share, self.turn.mono_ms) {
             self.claims.forget_tenants();
             changed = self.table.all_keys();
             for &key in &changed {

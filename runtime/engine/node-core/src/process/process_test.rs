@@ -151,7 +151,7 @@ impl Node {
             credential: None,
         };
         self.turn(Input::Request { request: command.into(), reply: 1 });
-        let Some((1, Ok(CommandReply::Group(group)))) = self.reply() else { panic!("no group") };
+        let Some((1, Ok(CommandReply::Group(group, _)))) = self.reply() else { panic!("no group") };
         group
     }
 

@@ -491,7 +491,7 @@ impl ServerParts {
             return Ok(unread);
         }
         let name = request.group.clone();
-        let Some(view) = self.query(move |state| state.group(&name)).await? else {
+        let Some(view) = self.query(move |state| state.groups().asked(&name)).await? else {
             return Ok(unread);
         };
         let offsets = self.run_backlogs().offsets_of_key(&view, unread.topic, key).await;
@@ -570,7 +570,8 @@ impl Scope {
             return Err(forbidden());
         }
         let missing = |what| CancelError::NotFound { what };
-        let group = state.group(name).ok_or_else(|| missing(format!("the service {name}")))?;
+        let group =
+            state.groups().asked(name).ok_or_else(|| missing(format!("the service {name}")))?;
         let describe = |&SubscriptionView { topic, lag, .. }: &SubscriptionView| {
             let is_here = |it: &&SparedEvent| {
                 state.topic_name(topic).is_some_and(|name| it.topic == name.as_str())

@@ -31,8 +31,9 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::handle::NodeHandle;
+use crate::handle::cell_pages::{CellPage, SortedPage};
 use crate::handle::cell_rpcs::{
-    AwaitRun, AwaitSettled, Barrier, FlushForCell, ForwardedCancel, RetiredCells,
+    AwaitRun, AwaitSettled, Barrier, FlushForCell, ForwardedCancel, ListKeys, RetiredCells,
 };
 use crate::handle::parts::ServerParts;
 
@@ -178,6 +179,33 @@ impl ServerParts {
         Ok(replies.into_iter().map(|(call, reply)| call.decode::<R>(reply)).collect())
     }
 
+    /// See [`NodeHandle::page_of_all_cells`].
+    pub(crate) async fn page_of_all_cells<T, E>(
+        &self,
+        own: CellPage<T>,
+        rpc: &impl Rpc<Reply = Result<CellPage<T>, E>>,
+        limit: usize,
+    ) -> Result<Result<SortedPage<T>, E>, CellError> {
+        let mut pages = Vec::new();
+        let mut unanswered = None;
+        for reply in self.call_other_cells(rpc).await? {
+            match reply {
+                Ok(Ok(page)) => pages.push(page),
+                Ok(Err(error)) => return Ok(Err(error)),
+                // A cell without partitions may be down.
+                Err(error) => unanswered = Some(error),
+            }
+        }
+        own.merge(pages, limit).map(Ok).map_err(|partition| {
+            unanswered.unwrap_or_else(|| CellError {
+                channel: Some(Channel::Partition(partition)),
+                reason: "the partition is moving, or its cell has not started; try again"
+                    .to_owned(),
+                is_outcome_unknown: false,
+            })
+        })
+    }
+
     async fn other_cells(&self) -> Result<Vec<u16>, CellError> {
         let request = LinkRequest::ListCells;
         let LinkReply::Cells(cells) = self.use_link(&request).await? else {
@@ -285,6 +313,20 @@ impl NodeHandle {
         self.parts.call_cell(call, rpc).await
     }
 
+    /// Asks the other cells for their pages, and merges them with this cell's into a page of at most `limit` items.
+    ///
+    /// # Errors
+    /// If a cell with partitions has not answered, or partitions have moved during the reads. The inner error is one
+    /// that a cell has returned.
+    pub async fn page_of_all_cells<T, E>(
+        &self,
+        own: CellPage<T>,
+        rpc: &impl Rpc<Reply = Result<CellPage<T>, E>>,
+        limit: usize,
+    ) -> Result<Result<SortedPage<T>, E>, CellError> {
+        self.parts.page_of_all_cells(own, rpc, limit).await
+    }
+
     /// Calls several cells at once. The RPC may run twice.
     pub async fn call_cells<R: Rpc>(
         &self,
@@ -357,6 +399,8 @@ impl NodeHandle {
         }
         let answer = if let Some((query, reply)) = request.parse::<StoreQuery>() {
             reply.encode(&parts.read_here(Arc::new(query)).await)
+        } else if let Some((ListKeys(query), reply)) = request.parse() {
+            reply.encode(&Box::pin(parts.own_keys(query)).await)
         } else if let Some((AwaitSettled { group, event }, reply)) = request.parse() {
             reply.encode(&parts.wait_for_cell(group, event).await)
         } else if let Some((AwaitRun(query), reply)) = request.parse() {

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_actors::cluster::{
-    CancelError, CancelRequest, Cancelled, RunLookupError, RunQuery, WaitEnd,
+    CancelError, CancelRequest, Cancelled, KeyState, KeysQuery, ReadStateError, RunLookupError,
+    RunQuery, WaitEnd,
 };
 use tidings_actors::messages::rpc::rpc;
 use tidings_api::RunResultInfo;
@@ -15,6 +16,7 @@ use tidings_types::cell::{Channel, Serial};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::ownership::{CellFilter, Role};
 
+use crate::handle::cell_pages::CellPage;
 use crate::storage::reader::StoredEvent;
 
 /// Waits until a group has settled an event. Returns `None` if the caller must call again.
@@ -36,6 +38,11 @@ pub(crate) struct FoundRun {
     pub(crate) topic: String,
     pub(crate) result: RunResultInfo,
 }
+
+/// Reads the receiver's part of a page of keys.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ListKeys(pub(crate) KeysQuery);
+rpc!(ListKeys, "list_keys", Result<CellPage<KeyState>, ReadStateError>, Binary);
 
 /// Lists the cells that the receiver knows to be retired.
 #[derive(Serialize, Deserialize)]

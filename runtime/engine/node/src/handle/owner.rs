@@ -3,22 +3,27 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tidings_actors::cluster::{
-    EntryQuery, Goal, ReadStateError, StoreQuery, StoreReading, Wait, WaitEnd,
+    EntryQuery, Goal, KeyState, KeysQuery, KeysReading, ReadStateError, StoreQuery, StoreReading,
+    Wait, WaitEnd,
 };
 use tidings_actors::error::CallError;
 use tidings_state_machine::StateMachine;
 use tidings_types::answer::Answer;
 use tidings_types::cell::Channel;
+use tidings_types::limits::{STORE_PAGE_BYTES_MAX, STORE_PAGE_ITEMS_MAX};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 use tidings_types::ownership::CellFilter;
+use tidings_types::store::successor;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::error::ReadError;
 use crate::handle::cell_calls::CellCall;
-use crate::handle::cell_rpcs::{AwaitSettled, NamedEvent};
+use crate::handle::cell_pages::{CellPage, Listed, SortedPage};
+use crate::handle::cell_rpcs::{AwaitSettled, ListKeys, NamedEvent};
 use crate::handle::parts::ServerParts;
 use crate::replica::ToReplica;
 use crate::storage::keyed_state::Lookup;
@@ -48,6 +53,11 @@ impl ServerParts {
         &self,
         query: Arc<StoreQuery>,
     ) -> Result<StoreReading, ReadStateError> {
+        if let StoreQuery::Keys(keys) = &*query
+            && self.is_spread_over_cells(&keys.group).await.map_err(ReadStateError::unavailable)?
+        {
+            return Box::pin(self.keys_of_all_cells(keys.clone())).await.map(StoreReading::Keys);
+        }
         let partition = match self.foreign_partition(&query).await? {
             Some(partition) => partition,
             None => {
@@ -69,6 +79,57 @@ impl ServerParts {
     ) -> Result<StoreReading, ReadStateError> {
         let lookup = self.replica.read_state(|state| Lookup::resolve(query, state)).await;
         lookup.map_err(ReadStateError::unavailable)??.read(&self.storage).await?.result
+    }
+
+    async fn keys_of_all_cells(&self, query: KeysQuery) -> Result<KeysReading, ReadStateError> {
+        let limit = STORE_PAGE_ITEMS_MAX.min(query.limit);
+        let own = self.own_keys(query.clone()).await?;
+        let page = self.page_of_all_cells(own, &ListKeys(query), limit).await;
+        let page = page.map_err(ReadStateError::unavailable)??;
+        let mut reading = KeysReading { keys: Vec::new(), has_more: page.next.is_some() };
+        let mut n_bytes = 0;
+        for Listed { item, .. } in page.items {
+            if n_bytes > STORE_PAGE_BYTES_MAX {
+                reading.has_more = true;
+                break;
+            }
+            n_bytes += item.key.len() + item.state.as_ref().map_or(0, |(_, json)| json.len());
+            reading.keys.push(item);
+        }
+        Ok(reading)
+    }
+
+    /// This cell's part of a page of keys. It is empty only at the end of the listing, because the last key is the cursor.
+    pub(super) async fn own_keys(
+        &self,
+        mut query: KeysQuery,
+    ) -> Result<CellPage<KeyState>, ReadStateError> {
+        loop {
+            let mut last_key = None;
+            let read = async {
+                let reading = match self.read_here(Arc::new(StoreQuery::Keys(query.clone()))).await
+                {
+                    Ok(StoreReading::Keys(reading)) => reading,
+                    // The service has not started in this cell yet.
+                    Err(ReadStateError::NotStateful) => KeysReading::default(),
+                    Err(error) => return Err(error),
+                    Ok(_) => unreachable!("a reading has the variant of its query"),
+                };
+                last_key =
+                    reading.keys.last().filter(|_| reading.has_more).map(|it| it.key.clone());
+                let next = last_key.as_ref().map(|key| successor(key.as_bytes()));
+                let items = reading.keys.into_iter().map(|item| {
+                    let key = Bytes::from(item.key.clone());
+                    Listed { position: key.clone(), key, item }
+                });
+                Ok(SortedPage { items: items.collect(), next })
+            };
+            let page = self.cell_page(read).await.map_err(ReadStateError::unavailable)??;
+            if last_key.is_none() || !page.is_empty() {
+                return Ok(page);
+            }
+            query.after = last_key;
+        }
     }
 
     /// The partition of the key of a query, if another cell has its state.

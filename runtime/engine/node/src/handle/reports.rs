@@ -62,6 +62,9 @@ pub struct NodeReport {
     pub clock: ClockStatus,
     /// The resources that the process has lacked in the last seconds.
     pub shortages: Vec<Resource>,
+    /// The resident size of the process, and the memory that it should stay within.
+    pub resident_bytes: u64,
+    pub memory_budget_bytes: u64,
 
     pub leader: Leader,
     /// Elections that it has won since it started.
@@ -133,6 +136,8 @@ impl Reports {
             is_drained: condition.is_drained(),
             clock: condition.clock_status(),
             shortages: node.parts.shortages.current(),
+            resident_bytes: node.parts.metrics.resident_bytes.get().cast_unsigned(),
+            memory_budget_bytes: node.parts.metrics.memory_budget_bytes.get().cast_unsigned(),
             leader: condition.leader(),
             elections_won: node.parts.metrics.elections_won.get(),
             address: carrier.map(|carrier| carrier.address()),

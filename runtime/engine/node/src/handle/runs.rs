@@ -304,7 +304,7 @@ impl ServerParts {
                 if let Some(topic) = topic {
                     return TopicName::new(topic).is_ok_and(|name| may_publish(&name));
                 }
-                let Some(service) = state.group(&group) else { return true };
+                let Some(service) = state.groups().asked(&group) else { return true };
                 service
                     .subscriptions
                     .iter()
@@ -324,6 +324,7 @@ impl ServerParts {
 }
 
 fn workflow_service(state: &StateMachine, name: &GroupName) -> Option<Arc<WorkflowService>> {
-    let group = state.group(name).filter(|group| state.groups().has_workflows(group.id))?;
+    let group =
+        state.groups().asked(name).filter(|group| state.groups().has_workflows(group.id))?;
     Some(WorkflowService::new(state, group))
 }

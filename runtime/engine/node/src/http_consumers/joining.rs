@@ -139,12 +139,14 @@ pub(super) async fn join(
     plan.named_topics().into_iter().try_for_each(|topic| check_topic(node, consumer, topic))?;
     check_patterns(node, consumer)?;
     check_schedules(node, consumer).map_err(|refused| CommandError::Refused(refused.into()))?;
-    let CommandReply::Group(group) = instance.pubsub().run(plan.create_group(name)).await? else {
+    let created = instance.pubsub().run(plan.create_group(name)).await?;
+    let CommandReply::Group(group, former_names) = created else {
         return Err(CommandError::Unknown.into());
     };
     // From here on, this node must know the group and its topics.
     node.catch_up().await?;
     instance.catalog().groups.insert(group, name);
+    instance.catalog().groups.set_former_names(name, former_names);
     if let Err(error) = instance.pubsub().join_group(group, consumer.declaration()).await {
         // After a timeout, the instance would keep trying.
         if !matches!(error, CommandError::Refused(_)) {

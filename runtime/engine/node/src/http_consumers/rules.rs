@@ -165,7 +165,8 @@ impl Rules<'_> {
         let entries = edits.apply(&mut row, delivery.revision_origin(), || {
             let topic = self.parts.publisher.topic_name(delivery.topic);
             let topic = topic.as_ref().map_or("", TopicName::shown);
-            timer_token(group.as_str(), topic, &delivery.event)
+            let former_names = self.parts.process.catalog().groups.former_names(group.as_str());
+            timer_token(former_names.original(group.as_str()), topic, &delivery.event)
         })?;
         let n_bytes = row.n_bytes() + entries.n_bytes(delivery.event.key()) + n_emitted_bytes;
         if n_bytes > TRANSACTION_BYTES_MAX {

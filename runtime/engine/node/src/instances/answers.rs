@@ -148,6 +148,8 @@ fn view(
         |topic: &_| state.topic_name(*topic).is_some_and(|name| permissions.may_use(name));
     let mut disk_quotas = state.disk().disk_quotas().clone();
     disk_quotas.reply_limits.clear();
+    disk_quotas.overflowing.clear();
+    disk_quotas.full_elsewhere.retain(|topic, _| may_use(topic));
     disk_quotas
         .used_up
         .retain(|it| matches!(it, Holder::Events(id) | Holder::Scheduled(id) if may_use(id)));

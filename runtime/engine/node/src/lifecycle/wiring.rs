@@ -20,7 +20,7 @@ use tidings_replica::Replica;
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::records::Event;
-use tidings_types::limits::{PEERS_DRAIN_TIMEOUT, TRACKED_POOL_EVENTS};
+use tidings_types::limits::PEERS_DRAIN_TIMEOUT;
 use tidings_types::retention::Retention;
 use tidings_types::seam::Clock;
 use tokio::sync::Semaphore;
@@ -73,6 +73,8 @@ pub(crate) struct NodeSetup {
     /// Whether events are read on the caller's thread, as tests need it.
     pub(crate) reads_inline: bool,
     pub(crate) payload_bytes: usize,
+    /// The unsettled events that this node keeps track of while it leads.
+    pub(crate) tracked_events: usize,
     pub(crate) retention: Retention,
     pub(crate) wipe_within: Duration,
     pub(crate) drain_timeout: Duration,
@@ -103,6 +105,7 @@ pub(crate) async fn wire(
         let OpenReplica { replica, outputs, writer, disk } = opened;
         let storage = Storage::new(disk, &replica, core, setup.reads_inline);
         let payload_bytes = setup.payload_bytes;
+        let tracked_events = setup.tracked_events;
         let parts = Arc::new(server_parts(id, &builder, actor, setup, storage, bridges));
         let transport = NodeTransport {
             carrier: parts.peers.carrier.clone(),
@@ -117,7 +120,7 @@ pub(crate) async fn wire(
             replica,
             replica_outputs: outputs,
             payload_bytes,
-            tracked_events: TRACKED_POOL_EVENTS,
+            tracked_events,
             selections: SelectionLimits::default(),
         };
         let role = NodeRole::new(driver, node.clone(), core_parts, writer);

@@ -1,4 +1,4 @@
-//! Which resources this process is short of: file descriptors, connections or threads.
+//! Which resources this process is short of: file descriptors, connections, threads or memory.
 //!
 //! A monitor tries once a second to get each resource that services can use up, so a shortage is
 //! reported even while the node needs nothing. The rest is counted where it happens.
@@ -10,13 +10,18 @@ use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use prometheus_client::metrics::gauge::Gauge;
 use tidings_actors::time::beat;
 use tidings_actors::time::clock::SystemClock;
+use tidings_node_core::NodeInput;
 use tidings_resources::descriptors;
 use tidings_resources::shortage::Resource;
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+
+use crate::machine::memory::{MemoryBudget, resident_bytes};
+use crate::replica::ReplicaClient;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of checks without a sign of a shortage after which it has ended.
@@ -37,14 +42,21 @@ impl Shortages {
     }
 
     /// Checks until the task is cancelled. The blocking pools of `runtimes` are watched.
-    pub(crate) async fn monitor(self: Arc<Self>, runtimes: [Handle; 3]) {
+    pub(crate) async fn monitor(self: Arc<Self>, runtimes: [Handle; 3], memory: MemoryWatch) {
+        let mut was_low_on_memory = false;
         let mut pools = runtimes.map(|runtime| BlockingPool { runtime, waiting: None });
         let mut counts = Resource::ALL.map(|resource| (resource, resource.n_shortages()));
         loop {
             descriptors::fill_reserves();
             pools.iter_mut().for_each(BlockingPool::check);
             drop(Handle::current().spawn_blocking(check_threads));
+            memory.check();
             self.update(&mut counts);
+            let is_low_on_memory = self.n_checks_left.lock().contains_key(&Resource::Memory);
+            if is_low_on_memory != was_low_on_memory {
+                was_low_on_memory = is_low_on_memory;
+                memory.replica.tell(NodeInput::LowOnMemory(is_low_on_memory));
+            }
             beat::wait(SystemClock.now(), CHECK_INTERVAL).await;
         }
     }
@@ -60,6 +72,23 @@ impl Shortages {
             if *count > before {
                 n_checks_left.insert(*resource, QUIET_CHECKS);
             }
+        }
+    }
+}
+
+/// Compares the process with the memory budget of its node.
+pub(crate) struct MemoryWatch {
+    pub(crate) budget: MemoryBudget,
+    pub(crate) resident_bytes: Gauge,
+    pub(crate) replica: Arc<ReplicaClient>,
+}
+
+impl MemoryWatch {
+    fn check(&self) {
+        let Some(n_bytes) = resident_bytes() else { return };
+        self.resident_bytes.set(i64::try_from(n_bytes).unwrap_or(i64::MAX));
+        if self.budget.is_low(n_bytes) {
+            Resource::Memory.note_shortage();
         }
     }
 }

@@ -8,7 +8,7 @@ use tidings_actors::process::Runtimes;
 use tokio::runtime::Handle;
 
 use crate::machine::pool_sizes::{PoolSizes, n_cores};
-use crate::machine::shortages::Shortages;
+use crate::machine::shortages::{MemoryWatch, Shortages};
 
 /// The threads of a node, which stop when this is dropped. Their tasks are cancelled.
 #[derive(Debug)]
@@ -31,9 +31,9 @@ impl NodeThreads {
 
     /// Looks for shortages until the threads stop. The caller's runtime is the runtime of the
     /// services.
-    pub(crate) fn monitor(&self, shortages: Arc<Shortages>) {
+    pub(crate) fn monitor(&self, shortages: Arc<Shortages>, memory: MemoryWatch) {
         let runtimes = [self.core().clone(), self.links().clone(), Handle::current()];
-        self.core().spawn(shortages.monitor(runtimes));
+        self.core().spawn(shortages.monitor(runtimes, memory));
     }
 
     /// These threads, with the caller's runtime for the services.

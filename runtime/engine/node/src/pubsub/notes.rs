@@ -81,6 +81,8 @@ impl NodeRole {
         self.node.parts.credentials.update(state);
         for group in state.groups().all() {
             self.node.catalog().groups.insert(group.id, &group.name);
+            let former_names = state.groups().former_names(group.id);
+            self.node.catalog().groups.set_former_names(&group.name, former_names);
             self.node.parts.bridges.set_paused(group.name.as_str(), group.is_paused);
         }
     }
@@ -107,6 +109,13 @@ impl NodeRole {
                     self.node.parts.metrics.remove_group(name);
                     self.node.catalog().groups.remove(*group);
                     self.node.parts.invalidate_caches();
+                }
+                Effect::GroupRenamed { group } => {
+                    let former = self.node.catalog().groups.name_of(*group);
+                    self.node.metrics().remove_group(former.clone());
+                    self.node.parts.metrics.remove_group(former);
+                    self.node.catalog().groups.remove(*group);
+                    self.read_names();
                 }
                 // A group that replays a topic has a seek as its effect.
                 Effect::SchemasChanged | Effect::SeekApplied(_) => {

@@ -13,8 +13,8 @@ use crate::erasures::eraser::Asker;
 use crate::error::{EraseError, FindError, MoveError};
 use crate::rpcs::cells::{
     ApplyChange, CancelSelected, CellStatus, CheckRetirement, Erase, FlushLink, FlushTicketAnswers,
-    HasMirrors, KeyError, ListHoldings, Move, PendingErasures, ReadState, RemoveState, ResumeRun,
-    Retire, RunSchedule, Seek, SetState, ShowRun,
+    HasMirrors, KeyError, ListHoldings, ListStates, ListTimers, Move, PendingErasures, ReadState,
+    RemoveState, ResumeRun, Retire, RunSchedule, Seek, SetState, ShowRun,
 };
 
 /// How long an RPC waits for the broker to confirm the events of this cell.
@@ -28,6 +28,12 @@ impl Cells<'_> {
         } else if let Some((ReadState { group, key, with_asks }, reply)) = request.parse() {
             let work = self.admin.keyed_states().get_here(&group, &key, with_asks);
             reply.encode(&self.as_owner(None, work).await?)
+        } else if let Some((ListStates { group, query }, reply)) = request.parse() {
+            let states = self.admin.keyed_states();
+            reply.encode(&states.cell_page(Box::pin(states.list_here(&group, query))).await)
+        } else if let Some((ListTimers { group, query }, reply)) = request.parse() {
+            let states = self.admin.keyed_states();
+            reply.encode(&states.cell_page(Box::pin(states.timers_here(&group, query))).await)
         } else if let Some((SetState { group, key, state, version, audit }, reply)) =
             request.parse()
         {

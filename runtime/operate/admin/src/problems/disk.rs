@@ -173,7 +173,7 @@ pub(crate) fn flushes_slow(node: &str, flush_time: Duration) -> ProblemInfo {
 pub(crate) fn used_up_quotas(state: &StateMachine) -> Vec<ProblemInfo> {
     let quotas = state.disk().disk_quotas();
     let used_up =
-        state.disk().usage().filter(|(it, _)| !quotas.is_disk_full && quotas.used_up.contains(it));
+        state.disk().usage().filter(|&(it, _)| !quotas.is_disk_full && quotas.is_used_up_here(it));
     let mut used_up: Vec<_> = used_up.collect();
     let mut owners = BTreeSet::new();
     used_up.sort_by_key(|&(_, n_bytes)| Reverse(n_bytes));
@@ -191,7 +191,23 @@ pub(crate) fn used_up_quotas(state: &StateMachine) -> Vec<ProblemInfo> {
         }
         Some(problem)
     };
-    used_up.into_iter().filter_map(describe).collect()
+    let mut problems: Vec<_> = used_up.into_iter().filter_map(describe).collect();
+    for (&topic, &cell) in &quotas.full_elsewhere {
+        problems.extend(state.topic_name(topic).map(|name| full_in_cell(name.as_str(), cell)));
+    }
+    problems
+}
+
+fn full_in_cell(topic: &str, cell: u16) -> ProblemInfo {
+    let title = format!("The topic {topic} has used up its disk quota in cell {cell}");
+    ProblemInfo {
+        detail: format!(
+            "Its publishers get an error in every cell, while other topics and services continue. The status of cell \
+             {cell} says how to free space."
+        ),
+        command: "tidings cell ls".to_owned(),
+        ..problem(Severity::Critical, ProblemKind::DiskQuotaUsedUp, title)
+    }
 }
 
 /// A sentence about the groups whose handlers wait instead of emitting to full topics, if there are any.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use jiff::SignedDuration;
 use tidings_actors::time::clock_agreement::{ClockStatus, JUMP_WAIT, TOLERANCE_MS};
 use tidings_api::{ProblemInfo, ProblemKind, Severity, time_text};
+use tidings_config::quantity::show_rounded_size;
 use tidings_link::cluster::CertificateStatus;
 use tidings_link::cluster::certs::{AUTHORITY, CERTIFICATE};
 use tidings_node::handle::reports::{BlockedThreads, NodeReport};
@@ -18,6 +19,7 @@ use tidings_replica::{DiskSpeed, Replica};
 use tidings_resources::descriptors;
 use tidings_resources::shortage::Resource;
 use tidings_types::id::{NodeId, TopicId};
+use tidings_types::limits::LOW_MEMORY_BYTES_PER_SECOND;
 use tidings_types::name::service_of;
 use tidings_types::offset::LogIndex;
 
@@ -288,14 +290,14 @@ fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<Prob
 /// One problem for each resource that the process is short of.
 fn shortages(name: &str, node: &NodeReport) -> Vec<ProblemInfo> {
     let mut resources = node.shortages.clone();
-    let is_paused = node.log.lacks_descriptor;
-    if is_paused && !resources.contains(&Resource::FileDescriptors) {
+    if node.log.lacks_descriptor && !resources.contains(&Resource::FileDescriptors) {
         resources.push(Resource::FileDescriptors);
     }
-    resources.into_iter().map(|resource| shortage(name, resource, is_paused)).collect()
+    resources.into_iter().map(|resource| shortage(name, resource, node)).collect()
 }
 
-fn shortage(name: &str, resource: Resource, is_paused: bool) -> ProblemInfo {
+fn shortage(name: &str, resource: Resource, node: &NodeReport) -> ProblemInfo {
+    let is_paused = node.log.lacks_descriptor;
     let (severity, kind, title, detail) = match resource {
         Resource::FileDescriptors => (
             if is_paused { Severity::Outage } else { Severity::Critical },
@@ -347,9 +349,24 @@ fn shortage(name: &str, resource: Resource, is_paused: bool) -> ProblemInfo {
              calls do not return, or check whether the disk stalls."
                 .to_owned(),
         ),
+        Resource::Memory => (
+            Severity::Error,
+            ProblemKind::LowMemory,
+            "is low on memory",
+            format!(
+                "It uses {} of its {} budget, so the cluster throttles publishers to {} per second. Handlers continue, \
+                 and nothing is lost. Raise the memory limit of its container or `node.memory`, or find the service in \
+                 its process that holds the memory.",
+                show_rounded_size(node.resident_bytes),
+                show_rounded_size(node.memory_budget_bytes),
+                show_rounded_size(LOW_MEMORY_BYTES_PER_SECOND.into())
+            ),
+        ),
     };
     let command = match resource {
-        Resource::HttpConnections | Resource::ClusterConnections => "tidings status",
+        Resource::HttpConnections | Resource::ClusterConnections | Resource::Memory => {
+            "tidings status"
+        }
         _ => "tidings service tree",
     };
     let command = command.to_owned();

@@ -2,15 +2,17 @@
 //!
 //! A change carries the operator's `audit` record, which the receiving cell stores too.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_actors::cluster::Cancelled;
 use tidings_actors::error::CommandError;
 use tidings_actors::messages::rpc::rpc;
 use tidings_api::{
     AuditRecord, CellStatusInfo, EraseInfo, EraseRequest, ErasureList, KeyStateInfo, MoveInfo,
-    ResumedRunInfo, RunDetail, RunSelector, ScheduleInfo, SeekInfo, StateEditInfo,
+    ResumedRunInfo, RunDetail, RunSelector, ScheduleInfo, SeekInfo, StateEditInfo, TimerInfo,
 };
 use tidings_cells::moves::Choice;
+use tidings_node::handle::cell_pages::CellPage;
 use tidings_types::cell::ForeignKey;
 use tidings_types::effect::Refused;
 use tidings_types::name::{CredentialName, GroupName, ScheduleName, TopicName};
@@ -34,6 +36,37 @@ pub(crate) struct ReadState {
     pub(crate) with_asks: bool,
 }
 rpc!(ReadState, "read_state", Result<KeyStateInfo, StateError>);
+
+/// Selects a page of keys or timers.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct StateQuery {
+    /// Only keys that start with these bytes.
+    pub prefix: Bytes,
+    /// The cursor of the previous page; empty for the first page.
+    pub cursor: Bytes,
+    /// The most items on the page, at least 1.
+    pub limit: usize,
+    /// Whether a page of keys has their open asks, and the keys that have nothing else.
+    pub with_asks: bool,
+    /// Whether the page has only the rows in this cell's store.
+    pub this_cell: bool,
+}
+
+/// Reads the receiver's part of a page of keys.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ListStates {
+    pub(crate) group: GroupName,
+    pub(crate) query: StateQuery,
+}
+rpc!(ListStates, "list_states", Result<CellPage<KeyStateInfo>, StateError>);
+
+/// Reads the receiver's part of a page of timers.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ListTimers {
+    pub(crate) group: GroupName,
+    pub(crate) query: StateQuery,
+}
+rpc!(ListTimers, "list_timers", Result<CellPage<TimerInfo>, StateError>);
 
 /// Replaces a key's state.
 #[derive(Serialize, Deserialize)]

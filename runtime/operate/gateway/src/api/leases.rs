@@ -14,11 +14,12 @@ use tidings_api::{
     LeasedStateInfo, revision_text,
 };
 use tidings_node::credentials::quotas::Reservation;
+use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::{
     Consumer, Grant, GrantGuard, Hosting, LeaseCall, LeaseError, LeasedEvent, Notifier, Pulse,
     Subscription, Token,
 };
-use tidings_types::layout::reply::ticket_of;
+use tidings_types::layout::reply::{asked_name, ticket_of};
 use tidings_types::layout::row::Row;
 use tidings_types::name::GroupName;
 use tidings_types::offset::TopicOffset;
@@ -218,7 +219,6 @@ impl CheckedRequest {
         let node = api.handle();
         let mut pages = FirstPages::read(node, &call.caller, &consumer.group, &events).await;
         let mut runs = OpenRuns::read(node, &call.caller, &consumer.group, &events).await;
-        let cell = node.cell_number();
         let info = LeaseInfo {
             instance: instance.to_string(),
             service: consumer.group.as_str().to_owned(),
@@ -229,7 +229,7 @@ impl CheckedRequest {
                 .iter()
                 .enumerate()
                 .map(|(idx, event)| {
-                    describe(event, consumer, cell, pages.take(idx), runs.take(idx))
+                    describe(event, consumer, node, pages.take(idx), runs.take(idx))
                 })
                 .collect(),
             fenced: fenced.iter().map(Token::to_string).collect(),
@@ -245,7 +245,7 @@ fn user_agent(headers: &HeaderMap) -> &str {
 fn describe<'a>(
     event: &'a LeasedEvent,
     Consumer { group, plan, .. }: &Consumer,
-    cell: u16,
+    node: &NodeHandle,
     answers: Option<AnswerPage>,
     open_run: Option<Box<RawValue>>,
 ) -> LeasedEventInfo<'a> {
@@ -264,9 +264,12 @@ fn describe<'a>(
             .cloned()
             .collect(),
     };
-    let wants_reply = wants_reply(delivery, group.as_str());
+    let former_names = node.catalog().groups.former_names(group.as_str());
+    let wants_reply = wants_reply(delivery, group.as_str(), &former_names);
+    let asked = asked_name(&delivery.event, group.as_str(), &former_names);
     let position = TopicOffset::new(delivery.topic, delivery.offset);
-    let ticket = ticket_of(&delivery.event, position, group.as_str(), cell).filter(|_| wants_reply);
+    let ticket =
+        ticket_of(&delivery.event, position, asked, node.cell_number()).filter(|_| wants_reply);
     LeasedEventInfo {
         token: event.token.to_string(),
         topic,
@@ -278,6 +281,7 @@ fn describe<'a>(
             .given_up
             .as_ref()
             .map(|it| GivenUpInfo { reason: it.reason.into(), error: it.message.clone() }),
+        original_service: former_names.as_slice().first().map(ToString::to_string),
         wants_reply,
         ticket: ticket.map(|(ticket, _)| ticket.to_string()),
         asked_ms: ticket.map(|(_, asked_ms)| asked_ms),

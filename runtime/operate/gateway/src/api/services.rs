@@ -4,12 +4,12 @@ use tidings_admin::{CellScope, CellSeek, GroupRemoval, RetrySelection, SeekOptio
 use tidings_api::error_codes;
 use tidings_api::routes::{
     AddDeadLetter, ChangeService, ForgetType, ListRetrying, ListServices, PauseService,
-    RemoveService, ResumeService, Retry, Seek, ShowService, Unsubscribe,
+    RemoveService, RenameService, ResumeService, Retry, Seek, ShowService, Unsubscribe,
 };
 use tidings_api::{
     DeadLetterInfo, DeadLetterRequest, ForgetInfo, ForgetRequest, PauseRequest, RemoveServiceQuery,
-    RemovedServiceInfo, RemovedSubscriptionInfo, RetryInfo, RetryRequest, RetryingList, SeekInfo,
-    SeekPosition, SeekRequest, ServiceInfo,
+    RemovedServiceInfo, RemovedSubscriptionInfo, RenameRequest, RetryInfo, RetryRequest,
+    RetryingList, SeekInfo, SeekPosition, SeekRequest, ServiceInfo,
 };
 use tidings_types::credential::TopicPattern;
 use tidings_types::layout::command::ReplayEmits;
@@ -51,6 +51,13 @@ pub(crate) async fn remove(api: Api, call: Call<RemoveService>) -> ApiResult<Rem
     let name = group(call.path.service)?;
     let removal = GroupRemoval { delete_state, dry_run };
     ok_for(&call.request.identity(), api.admin().groups().remove(&name, removal).await?)
+}
+
+pub(crate) async fn rename(api: Api, call: Call<RenameService>) -> ApiResult<ServiceInfo> {
+    let old = group(call.path.service)?;
+    let identity = call.request.identity();
+    let RenameRequest { name } = api.read_json(call.request).await?;
+    ok_for(&identity, api.admin().groups().rename(&old, group(name)?).await?)
 }
 
 pub(crate) async fn unsubscribe(

@@ -23,7 +23,7 @@ use tidings_types::quota::Quota;
 use crate::api::{Api, ApiResult, Call, ok, ok_cleared};
 use crate::consumer::wrong;
 use crate::limits::{PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX, WAITING_REQUESTS_MAX};
-use crate::params::group;
+use crate::params::{group, page_limit};
 use crate::payload::value_or_null;
 use crate::problem::Problem;
 
@@ -80,10 +80,7 @@ pub(crate) async fn remove(api: Api, call: Call<RemoveState>) -> ApiResult<State
 }
 
 fn checked(query: KeyPageQuery) -> Result<StateQuery, Problem> {
-    let limit = query.limit.unwrap_or(PAGE_KEYS_DEFAULT);
-    if !(1..=PAGE_KEYS_MAX).contains(&limit) {
-        return Err(bad_query(format!("`limit` is {limit}; choose 1 to {PAGE_KEYS_MAX}")));
-    }
+    let limit = page_limit(query.limit, PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX)?;
     let cursor = URL_SAFE_NO_PAD.decode(query.cursor);
     let cursor = cursor.map_err(|_| bad_query("`cursor` is not the cursor of a response"))?;
     Ok(StateQuery {
@@ -91,11 +88,8 @@ fn checked(query: KeyPageQuery) -> Result<StateQuery, Problem> {
         cursor: cursor.into(),
         limit,
         with_asks: query.with_asks,
+        this_cell: query.this_cell,
     })
-}
-
-fn own_cell(api: &Api) -> Option<u16> {
-    Some(api.handle().cell_number()).filter(|&number| number > 0)
 }
 
 fn cursor_text(cursor: Option<Bytes>) -> Option<String> {
@@ -105,15 +99,17 @@ fn cursor_text(cursor: Option<Bytes>) -> Option<String> {
 pub(crate) async fn keys(api: Api, call: Call<ListStates>) -> ApiResult<KeyStatePage> {
     let name = group(call.path.service)?;
     let clearance = call.request.identity().clear_group(&name)?;
-    let (keys, cursor) = api.admin().keyed_states().list(&name, checked(call.query)?).await?;
-    ok_cleared(clearance, &KeyStatePage { keys, cell: own_cell(&api), cursor: cursor_text(cursor) })
+    let page = api.admin().keyed_states().list(&name, checked(call.query)?).await?;
+    let keys = page.items.into_iter().map(|it| it.item).collect();
+    ok_cleared(clearance, &KeyStatePage { keys, cursor: cursor_text(page.next) })
 }
 
 pub(crate) async fn timers(api: Api, call: Call<ListTimers>) -> ApiResult<TimerPage> {
     let name = group(call.path.service)?;
     let clearance = call.request.identity().clear_group(&name)?;
-    let (timers, cursor) = api.admin().keyed_states().timers(&name, checked(call.query)?).await?;
-    ok_cleared(clearance, &TimerPage { timers, cell: own_cell(&api), cursor: cursor_text(cursor) })
+    let page = api.admin().keyed_states().timers(&name, checked(call.query)?).await?;
+    let timers = page.items.into_iter().map(|it| it.item).collect();
+    ok_cleared(clearance, &TimerPage { timers, cursor: cursor_text(page.next) })
 }
 
 pub(crate) async fn reset(api: Api, call: Call<ResetState>) -> ApiResult<ResetInfo> {

@@ -748,7 +748,7 @@ fn unused_groups_and_topics_are_removed() {
         types: Default::default(),
         credential: None,
     });
-    let CommandReply::Group(group) = created else { panic!("{created:?}") };
+    let CommandReply::Group(group, _) = created else { panic!("{created:?}") };
     let change =
         |body| served.ask("PUT", "/v1/topics/users", "content-type: application/json\r\n", body);
     assert_eq!(change(r#"{"overrun":"drop"}"#).json()["overrun"], "drop");

@@ -157,7 +157,7 @@ fn allowed(route: Route) -> &'static str {
         | SetSchedule | RemoveSchedule | RunSchedule | ListCredentials | CreateCredential
         | ShowCredential | RevokeCredential | SetPermissions | SetExpiry | RotateCredential
         | DrainNode | RemoveNodes | ContinueWithout | MovePartitions | AbortMoves | RetireCell
-        | GiveUpEvents | RecordBackup | AdvanceTime => "",
+        | GiveUpEvents | RenameService | RecordBackup | AdvanceTime => "",
     }
 }
 

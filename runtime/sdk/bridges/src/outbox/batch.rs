@@ -194,7 +194,9 @@ async fn find_topic(
             exceeded.limit, exceeded.quota
         ),
         Err(CommandError::Refused(
-            refused @ (Refused::TooManyTopics | Refused::DiskQuotaUsedUp { .. }),
+            refused @ (Refused::TooManyTopics
+            | Refused::DiskQuotaUsedUp { .. }
+            | Refused::FullInCell { .. }),
         )) => {
             format!("the outbox creates no further topic: {refused}")
         }

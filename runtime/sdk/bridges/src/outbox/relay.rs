@@ -239,7 +239,11 @@ impl<'a> Relay<'a> {
         self.database.note_refusals(&rows).await?;
         let n_duplicates = match self.node.append_from_source(source, batch).await {
             // A topic has just become full. The next round parks its rows.
-            Err(CommandError::Refused(Refused::DiskQuotaUsedUp { .. } | Refused::ScheduleFull)) => {
+            Err(CommandError::Refused(
+                Refused::DiskQuotaUsedUp { .. }
+                | Refused::FullInCell { .. }
+                | Refused::ScheduleFull,
+            )) => {
                 return Ok(());
             }
             appended => appended?,

@@ -303,6 +303,7 @@ class Delivery(Struct, omit_defaults=True, gc=False):
     headers: tuple[tuple[str, str], ...] = ()
     is_last_attempt: bool = False
     key: str = ""
+    original_service: str | None = None
     partition: int | None = None
     run: int | None = None
     state: StoredState | None = None

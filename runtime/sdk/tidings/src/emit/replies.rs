@@ -23,7 +23,9 @@ impl Emitted {
         request: &Metadata,
         context: &ServiceContext,
     ) {
-        if self.is_for_dead_letter || !wants_reply(&request.delivery, context.service()) {
+        if self.is_for_dead_letter
+            || !wants_reply(&request.delivery, context.service(), &context.former_names)
+        {
             return;
         }
         let reply = match returned() {
@@ -39,7 +41,9 @@ impl Emitted {
 
     /// Answers `request` now, if its publisher waits for this service.
     pub(crate) fn answer(&mut self, body: ReplyBody, request: &Metadata, context: &ServiceContext) {
-        if !self.is_for_dead_letter && wants_reply(&request.delivery, context.service()) {
+        if !self.is_for_dead_letter
+            && wants_reply(&request.delivery, context.service(), &context.former_names)
+        {
             self.push_reply(Ok(Reply::Now { position: request.delivery.address(), body }), request);
         }
     }
@@ -64,10 +68,18 @@ impl Emitted {
         if n_groups > TICKET_GROUPS_MAX {
             self.refuse(BadReply::TooManyGroups { n_groups }.to_string());
         }
-        if self.is_for_dead_letter || !wants_reply(&request.delivery, context.service()) {
+        if self.is_for_dead_letter
+            || !wants_reply(&request.delivery, context.service(), &context.former_names)
+        {
             return None;
         }
-        ticket_within(within, &request.delivery, context.service(), self.cell(context))
+        ticket_within(
+            within,
+            &request.delivery,
+            context.service(),
+            &context.former_names,
+            self.cell(context),
+        )
     }
 
     /// Answers a ticket in the handler of `cause`. `encode` does not run for the void ticket.
@@ -118,7 +130,13 @@ impl Emitted {
         context: &ServiceContext,
     ) -> Result<Reply, String> {
         let cell = self.cell(context);
-        let own = ticket_within(Duration::ZERO, &request.delivery, context.service(), cell);
+        let own = ticket_within(
+            Duration::ZERO,
+            &request.delivery,
+            context.service(),
+            &context.former_names,
+            cell,
+        );
         let is_own = |ticket: &Ticket| {
             ticket.deadline_ms.is_some()
                 && own

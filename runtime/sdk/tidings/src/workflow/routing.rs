@@ -235,7 +235,9 @@ impl RunStore {
             workflow: cx.event_type().to_owned(),
             topic: cx.topic().to_owned(),
             // A restore repeats a start with another time, which must not change its idempotency keys.
-            seed: token(&[cx.service(), &key, cx.event_id(), cx.event_type()].join("\n")),
+            seed: token(
+                &[cx.context.original_name(), &key, cx.event_id(), cx.event_type()].join("\n"),
+            ),
             state: RunState::Open,
             input: Value::Json(self.payload()),
             started_ms: self.now_ms(),

@@ -257,7 +257,11 @@ impl RunStore {
     pub(super) fn set_timer(&mut self, name: &str, due_ms: Option<u64>) {
         self.cx.row.take_timer(name);
         if let Some(due_ms) = due_ms {
-            let token = timer_token(self.cx.service(), self.cx.topic(), &self.cx.delivery.event);
+            let token = timer_token(
+                self.cx.context.original_name(),
+                self.cx.topic(),
+                &self.cx.delivery.event,
+            );
             self.cx.row.timers.push(RowTimer { due_ms, token, name: name.to_owned() });
         }
     }

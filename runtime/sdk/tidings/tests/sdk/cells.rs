@@ -523,3 +523,50 @@ async fn an_undelivered_answer_to_a_ticket_stays_a_failure_and_no_erasure_passes
     assert!(status.borrow().failures.is_empty());
     cells.erase(FOREIGN).await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_list_of_states_covers_all_cells_or_fails() {
+    let mut cells = Cells::start().await;
+    for key in ["c", "d", "e"] {
+        cells.two.ask(JOBS, job(key, 0)).await;
+    }
+    let list = cells.follower().publisher().states::<Jobs>("");
+    let keys: Vec<_> = list.await.unwrap().into_iter().map(|(key, _)| key).collect();
+    assert_eq!(keys, ["a", "b", "c", "d", "e"]);
+    let page = cells.two.publisher().states::<Jobs>("").after("a").limit(2).await.unwrap();
+    assert_eq!(page.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), ["b", "c"]);
+
+    cells.cut_off_second();
+    let error = cells.follower().publisher().states::<Jobs>("").await.unwrap_err();
+    assert!(format!("{error:?}").contains("cell 2 does not answer"), "{error:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn cells_together_keep_a_rate_limit() {
+    struct Limited;
+
+    impl Service for Limited {
+        const NAME: &'static str = "limited";
+
+        fn plan(plan: Plan<Self>) -> Plan<Self> {
+            plan.on(Self::job).limit(Limit::per_second(2))
+        }
+    }
+
+    impl Limited {
+        async fn job(&mut self, job: Job, _: &mut Cx) -> Handled<u32> {
+            Ok(job.seconds)
+        }
+    }
+
+    let nodes = [TestNode::start(|| Limited).await, TestNode::start(|| Limited).await];
+    join_as_cells(&nodes, JOBS).await;
+    for number in 0..100 {
+        nodes[0].publish(job(&number.to_string(), 0)).await;
+    }
+    let n_attempts = || nodes.iter().map(TestNode::attempts).sum::<u64>();
+    sleep(5.secs()).await;
+    let n_before = n_attempts();
+    sleep(20.secs()).await;
+    assert!((n_attempts() - n_before).abs_diff(40) <= 2, "{}", n_attempts() - n_before);
+}

@@ -13,6 +13,7 @@ mod faults;
 mod node;
 mod outcomes;
 mod reexports;
+mod renames;
 mod replies;
 mod schedules;
 mod services;

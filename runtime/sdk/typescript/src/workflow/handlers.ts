@@ -59,7 +59,7 @@ async function start(store: RunStore): Promise<void> {
     id,
     workflow: type,
     topic,
-    seed: token(`${cx.service}\n${cx.key}\n${id}\n${type}`),
+    seed: token(`${cx.event.original_service ?? cx.service}\n${cx.key}\n${id}\n${type}`),
     state: open ? "queued" : "open",
     input: { json: payloadOf(cx) },
     started_ms: store.nowMs(),

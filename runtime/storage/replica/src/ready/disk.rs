@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use raft::eraftpb::Message;
 use tidings_types::limits::{TICK, WRITE_BYTES_MAX};
+use tidings_types::memory_scale::MemoryScale;
 use tidings_types::offset::LogIndex;
 
 use crate::disk_health::{BufferLevel, DiskHealth};
@@ -69,6 +70,7 @@ impl Consensus {
             buffer: self.buffer_level(),
             is_corrupted: reader.is_corrupted(),
             sync_class: self.syncs.class(),
+            memory: self.memory,
         }
     }
 
@@ -129,6 +131,24 @@ impl Consensus {
         };
         let buffer = last_needed(|it| (it.buffer as u8, 0)).buffer.max(self.minority_buffer());
         DiskHealth { buffer, ..last_needed(|it| (it.space as u8, u64::MAX - it.spare_bytes)) }
+    }
+
+    /// The scale that the quotas of the replicated state should have: that of the voter with the least memory. It does
+    /// not rise above the `current` scale while a voter has not reported to this leader.
+    pub(crate) fn due_memory_scale(&self, current: MemoryScale) -> MemoryScale {
+        let mut scale = self.memory.scale;
+        for voter in self.conf().voters.iter().filter(|&&it| it != self.raft.raft.id) {
+            scale = scale.min(self.disks.get(voter).map_or(current, |(it, _)| it.memory.scale));
+        }
+        scale
+    }
+
+    /// Whether this node, or a follower that responds, is close to its memory budget.
+    pub(crate) fn is_any_low_on_memory(&self) -> bool {
+        let is_low = |(&node, (health, _)): (&u64, &(DiskHealth, Duration))| {
+            health.memory.is_low && self.follows(node, |it| it.responds)
+        };
+        self.memory.is_low || self.disks.iter().any(is_low)
     }
 
     /// The level of the buffers of the followers that no commit needs. Such a follower still has clients, which wait

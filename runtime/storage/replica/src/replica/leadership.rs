@@ -74,6 +74,7 @@ impl Replica {
                 report_refused(sealed.recipients, ProposeRefused::Busy, out);
                 self.checkpoints.leadership_lost();
                 self.proposed_quotas = None;
+                self.proposed_scale = None;
                 self.wipe_reports = WipeReports::default();
                 break;
             };
@@ -89,6 +90,7 @@ impl Replica {
         report_lost(self.proposals.clear(), out);
         self.quotas_due = Default::default();
         self.proposed_quotas = None;
+        self.proposed_scale = None;
         self.wipe_reports = WipeReports::default();
         self.checkpoints.leadership_lost();
         if let Some(ChangeInFlight { token, .. }) = self.change_in_flight.take() {

@@ -93,6 +93,9 @@ impl Replica {
         {
             return Err(ProposeRefused::Busy);
         }
+        if self.consensus.is_any_low_on_memory() && !self.throttle.admit(&proposal, now) {
+            return Err(ProposeRefused::Busy);
+        }
         self.proposals.fit_into(n_left);
         self.proposals.admit(proposal, now)
     }
@@ -126,6 +129,7 @@ impl Replica {
         }
         self.quotas_due = (now + QUOTAS_CHECK_INTERVAL, log_bytes + QUOTAS_CHECK_BYTES);
         self.majority = self.consensus.majority_health();
+        self.check_memory_scale(now);
         // A log without a file descriptor has no spare bytes either, but publishers must not be told to free space.
         if self.reader.lacks_descriptor() {
             return;
@@ -136,6 +140,18 @@ impl Replica {
             if let Some(quotas) = self.proposed_quotas.clone() {
                 self.proposals.admit_own(Command::SetDiskQuotas(quotas), now);
             }
+        }
+    }
+
+    fn check_memory_scale(&mut self, now: Duration) {
+        let current = self.state().memory_scale();
+        if self.proposed_scale.is_some_and(|it| it != current) {
+            return;
+        }
+        self.proposed_scale =
+            Some(self.consensus.due_memory_scale(current)).filter(|&due| due != current);
+        if let Some(scale) = self.proposed_scale {
+            self.proposals.admit_own(Command::SetMemoryScale(scale), now);
         }
     }
 

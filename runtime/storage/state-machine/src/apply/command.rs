@@ -59,8 +59,10 @@ pub(super) fn apply(
     let reply = reply?;
     if changes_scope_or_capacity || state.groups.len() < n_groups {
         patterns::follow(state, last_topic, |_| true, effects);
-    } else if state.topics.last_id() > last_topic || matches!(reply, CommandReply::Group(_)) {
-        patterns::follow(state, last_topic, |group| reply == CommandReply::Group(group), effects);
+    } else if let CommandReply::Group(created, _) = reply {
+        patterns::follow(state, last_topic, |group| group == created, effects);
+    } else if state.topics.last_id() > last_topic {
+        patterns::follow(state, last_topic, |_| false, effects);
     }
     losses.into_iter().for_each(|loss| state.losses.add(loss, state.ts_ms, stored_ms));
     Ok(reply)
@@ -120,8 +122,14 @@ fn execute(
             Ok(CommandReply::Discarded(state.schemas.remove(topic, is_selected, keeps_newest)))
         }
         Command::CreateGroup { name, topics, start, types, credential } => {
-            groups::create_group(state, name, credential.as_ref(), topics, start, &types, effects)
-                .map(CommandReply::Group)
+            let credential = credential.as_ref();
+            let group =
+                groups::create_group(state, name, credential, topics, start, &types, effects)?;
+            Ok(CommandReply::Group(group, state.groups().former_names(group)))
+        }
+        Command::RenameGroup { group, name } => {
+            groups::rename::rename_group(state, group, name, effects)?;
+            Ok(CommandReply::Done)
         }
         Command::ForgetType { group, filters, .. } => {
             groups::forget_type(state, group, &filters, effects)
@@ -286,8 +294,13 @@ fn execute(
             for (&group, &bytes_max) in &quotas.reply_limits {
                 state.requests.answers.trim_rows(group, bytes_max, state.ts_ms, effects);
             }
+            effects.extend(state.cell().map(|_| Effect::CellChanged));
             burst_allowance::set_disk_quotas(state, quotas);
             steps::follow_disk_quotas(state);
+            Ok(CommandReply::Done)
+        }
+        Command::SetMemoryScale(scale) => {
+            state.set_memory_scale(scale);
             Ok(CommandReply::Done)
         }
         Command::ExpireTickets { wall_ms } => {

@@ -32,6 +32,13 @@ impl<T: Copy + Default + Ord> Agenda<T> {
         all.take_while(move |&&(due_ms, _)| due_ms <= now_ms).map(|&(_, item)| item)
     }
 
+    /// The items that are due at exactly this time.
+    pub(crate) fn at(&self, due_ms: u64) -> impl Iterator<Item = T> {
+        let chunk = self.chunks.get(&(due_ms / CHUNK_MS));
+        let from_then = chunk.into_iter().flat_map(move |it| it.range((due_ms, T::default())..));
+        from_then.take_while(move |&&(at_ms, _)| at_ms == due_ms).map(|&(_, item)| item)
+    }
+
     /// The earliest time after this time.
     pub(crate) fn next_after(&self, now_ms: u64) -> Option<u64> {
         let from_ms = now_ms.checked_add(1)?;

@@ -16,7 +16,6 @@ use tidings_types::cell::mirror::CURSOR_EPOCHS_MAX;
 use tidings_types::cell::moves::{MoveRefused, Release};
 use tidings_types::cell::{CELLS_MAX, CellSettings, Channel, LogPlace, SENDER_GROUP};
 use tidings_types::effect::{CommandReply, Effect, Refused};
-use tidings_types::event::EventTiming;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::cell_command::{CellCommand, Mirrored, Received, RecoveryReport, Sent};
 use tidings_types::layout::records::Records;
@@ -62,6 +61,11 @@ pub(crate) fn apply(
         CellCommand::Retire { cell } => retire(state, cell)?,
         CellCommand::Mirror(mirrored) => mirror(state, mirrored, effects)?,
         CellCommand::EndMirrors(topics) => end_mirrors(state, topics, effects),
+        CellCommand::SetFullElsewhere(mut topics) => {
+            topics.retain(|&topic, _| state.cells().is_shared(topic));
+            state.link.full_elsewhere = topics;
+            effects.push(Effect::CellChanged);
+        }
     }
     Ok(CommandReply::Done)
 }
@@ -236,7 +240,7 @@ fn check_section(state: &StateMachine, section: &Bytes) -> Result<Records, Refus
     if records.is_scheduled() || !state.cells().is_shared(records.topic) {
         return Err(Refused::Malformed);
     }
-    state.disk_quotas.check_topic(records.topic, EventTiming::Immediate)?;
+    state.disk_quotas.check_arrival(records.topic)?;
     Ok(records)
 }
 

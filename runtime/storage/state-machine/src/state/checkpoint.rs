@@ -12,11 +12,12 @@ use tidings_types::erasure::ALL_ERASURES_BYTES_MAX;
 use tidings_types::limits::{
     ALL_ASKS_BYTES_MAX, ALL_CLAIMS_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SOURCE_OFFSETS_BYTES_MAX,
     ALL_STEPS_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, ANSWER_INDEX_BYTES_MAX,
-    CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX, DUPLICATE_WINDOW_BYTES_MAX, GROUPS_MAX, ID_BYTES_MAX,
-    INSTANCES_MAX, NAME_BYTES_MAX, OPEN_REQUESTS_BYTES_MAX, PERMISSIONS_MAX, POISON_EVENTS_MAX,
-    PRODUCER_RESULTS_KEPT, PRODUCERS_MAX, PURGE_POINTS_MAX, RECENTLY_SCHEDULED_IDS_MAX,
-    REDRIVEN_BYTES_MAX, SCHEDULES_MAX, SOURCES_MAX, SPILLED_REPLIES_BYTES_MAX,
-    TICK_EVENT_BYTES_MAX, TIMING_BYTES_MAX, TOPIC_SPANS_MAX, TOPICS_MAX, WAITING_IDS_MAX,
+    CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX, DUPLICATE_WINDOW_BYTES_MAX, FORMER_NAMES_MAX,
+    GROUPS_MAX, ID_BYTES_MAX, INSTANCES_MAX, NAME_BYTES_MAX, OPEN_REQUESTS_BYTES_MAX,
+    PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX, PURGE_POINTS_MAX,
+    RECENTLY_SCHEDULED_IDS_MAX, REDRIVEN_BYTES_MAX, SCHEDULES_MAX, SOURCES_MAX,
+    SPILLED_REPLIES_BYTES_MAX, TICK_EVENT_BYTES_MAX, TIMING_BYTES_MAX, TOPIC_SPANS_MAX, TOPICS_MAX,
+    WAITING_IDS_MAX,
 };
 use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
@@ -30,6 +31,7 @@ use crate::state::cells::link::LINK_BYTES_MAX;
 use crate::state::duplicates::id_table::KNOWN_ID_BYTES;
 use crate::state::erasures::erased_keys::ERASED_KEYS_BYTES_MAX;
 use crate::state::groups::quota::{FAILED_MESSAGE_BYTES_MAX, Quota};
+use crate::state::groups::rename::index_former_names;
 use crate::state::groups::workflows::ALL_WORKFLOWS_BYTES_MAX;
 use crate::state::losses::table::LOSSES_MAX;
 use crate::state::requests::answer_index;
@@ -75,6 +77,7 @@ const _: () = assert!(
         + DUPLICATE_WINDOW_BYTES_MAX
         + (RECENTLY_SCHEDULED_IDS_MAX + WAITING_IDS_MAX) * KNOWN_ID_BYTES
         + GROUPS_MAX * (5 * FIELDS_BYTES + (1 + GROUP_CREDENTIALS_BUDGETED) * NAME_BYTES_MAX)
+        + FORMER_NAMES_MAX * (LENGTH_BYTES + NAME_BYTES_MAX)
         + ALL_TYPES_MAX * (3 * LENGTH_BYTES + NAME_BYTES_MAX + ID_BYTES_MAX)
         + ALL_SUBSCRIPTIONS_MAX * 2 * FIELDS_BYTES
         + UNSETTLED_EVENTS_BUDGETED * UNSETTLED_EVENT_BYTES
@@ -229,6 +232,8 @@ impl StateMachine {
         }
         state.readers = Readers::new(&state.groups);
         state.quota = quota;
+        state.set_memory_scale(state.memory_scale);
+        index_former_names(&mut state);
         Ok(state)
     }
 
@@ -284,8 +289,8 @@ mod tests {
     /// Checkpoints outlive the program that wrote them, so these bytes and this hash must never change.
     #[test]
     fn encoding_never_changes_within_a_version() {
-        assert_eq!(StateMachine::new().encode(), [&b"TDG8\x01\0"[..], &[0; 561]].concat());
-        assert_eq!(xxh3_64(&sample().encode()[6..]), 0x6b5df7d78522bef2);
+        assert_eq!(StateMachine::new().encode(), [&b"TDG8\x01\0"[..], &[0; 586]].concat());
+        assert_eq!(xxh3_64(&sample().encode()[6..]), 0xa269c0b0294f0c92);
     }
 
     #[test]

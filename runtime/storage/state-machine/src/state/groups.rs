@@ -6,6 +6,9 @@ mod claims_test;
 pub(crate) mod clients;
 pub(crate) mod queries;
 pub(crate) mod quota;
+pub(crate) mod rename;
+#[cfg(test)]
+mod rename_test;
 pub(crate) mod table;
 pub(crate) mod workflows;
 
@@ -44,6 +47,9 @@ pub(crate) fn create_group(
 ) -> Result<GroupId, Refused> {
     topics.iter().filter(|it| !name.is_own_topic(it)).try_for_each(Forbidden::check_public)?;
     let known = state.group_ids.get(&name).copied();
+    if known.is_none() {
+        rename::check_not_former(state, &name)?;
+    }
     let is_stateful = topics.iter().any(|topic| name.is_timer_topic(topic));
     match known.and_then(|group| state.groups.get(&group)).map(|found| found.state.is_some()) {
         Some(true) if !is_stateful => return Err(Refused::Stateful),
@@ -257,6 +263,9 @@ pub(crate) fn join(
         Some(ClientKey::new(instance.credential.as_ref(), instance.host?.client?))
     });
     let found = group_mut(&mut state.groups, group)?;
+    if found.former_members.get(&node) == Some(&incarnation) {
+        return Err(Refused::NoSuchGroup { group });
+    }
     if !node.is_instance() {
         let newest = state.nodes.entry(node).or_insert(incarnation);
         if incarnation < *newest {
@@ -307,10 +316,11 @@ pub(crate) fn remove_group(
     let tick_topic = found.name.tick_topic().ok().and_then(|name| state.topics.id(&name));
     let timer_topic = state.groups.remove(&group).and_then(|it| it.timer_topic(&state.topics));
     Arc::make_mut(&mut state.group_ids).retain(|_, id| *id != group);
+    Arc::make_mut(&mut state.renamed_ids).retain(|_, id| *id != group);
     if state.group_ids.keys().all(|name| service_of(name.as_str()).0 != owner.name()) {
         state.schemas.remove_all(|_, schema| schema.owner == owner);
     }
-    state.quota = Quota::default();
+    state.quota = Quota::new(state.memory_scale);
     let StateMachine { groups, topics, quota, .. } = state;
     for found in groups.values() {
         assert!(found.is_sound(topics, quota), "the other groups need no more quota than before");

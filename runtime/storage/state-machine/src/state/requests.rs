@@ -53,8 +53,8 @@ pub(crate) fn open_requests(
         let Some(address) = event.reply_address().filter(|it| it.ask.is_none()) else {
             continue;
         };
-        let group = state.group_ids.get(address.group).filter(|_| !event.is_from_broker());
-        let Some(&group) = group else { continue };
+        let group = state.groups().asked_as(address.group).filter(|_| !event.is_from_broker());
+        let Some(group) = group else { continue };
         // Only a faulty instance sends a request that was not checked for being a duplicate.
         let fingerprint = Fingerprint::of(records, None, &event);
         let is_forwarded = state.requests().is_forwarded(records.topic, &event);
@@ -104,10 +104,13 @@ pub(crate) fn insert_unsettled(
 pub(crate) fn apply_reply(
     state: &mut StateMachine,
     group: GroupId,
-    reply: Reply,
+    mut reply: Reply,
     key_hash: u64,
     effects: &mut Vec<Effect>,
 ) {
+    if let Reply::ToTicket { ticket, .. } = &mut reply {
+        *ticket = state.requests().relocated(*ticket);
+    }
     if let Some(page) = state.requests().page_of(group, &reply) {
         return state.asks.pages.defer(page, Update::Reply { group, reply }, state.wall_ms);
     }
@@ -137,6 +140,15 @@ pub(crate) fn apply_reply(
                 }
                 TicketState::Answered => return,
                 TicketState::InCell(cell) => {
+                    return remote::forward_ticket_answer(
+                        state, cell, group, ticket, body, key_hash, effects,
+                    );
+                }
+                // A restored cell may not have handled the request again yet, so the answer waits for its recovery.
+                TicketState::Unknown | TicketState::Unsettled(_)
+                    if state.link.recovery.is_some() =>
+                {
+                    let cell = state.cells().cell_number();
                     return remote::forward_ticket_answer(
                         state, cell, group, ticket, body, key_hash, effects,
                     );

@@ -51,6 +51,7 @@ impl StateMachine {
         for group in self.groups.values_mut().map(Arc::make_mut) {
             group.members.clear();
             group.removals.clear();
+            group.former_members.clear();
             group.claims.clear();
             group.kept_events.clear();
             group.clients = Default::default();

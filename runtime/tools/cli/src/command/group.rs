@@ -2,19 +2,20 @@
 
 use clap::Subcommand;
 use tidings::api::routes::{
-    AddDeadLetter, ListRetrying, ListServices, PauseService, RemoveService, ResumeService, Retry,
-    ShowService, Unsubscribe,
+    AddDeadLetter, ListRetrying, ListServices, PauseService, RemoveService, RenameService,
+    ResumeService, Retry, ShowService, Unsubscribe,
 };
 use tidings::api::{
     DeadLetterRequest, DryRunQuery, EventRef, PauseRequest, RemoveServiceQuery, RemovedServiceInfo,
-    RemovedSubscriptionInfo, RetryRequest, RetryingEventInfo, RetryingList, ServiceInfo,
-    SubscriptionInfo,
+    RemovedSubscriptionInfo, RenameRequest, RetryRequest, RetryingEventInfo, RetryingList,
+    ServiceInfo, SubscriptionInfo,
 };
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, removed, table};
 use tidings_types::credential::TopicPattern;
+use tidings_types::name::TICK_TOPIC_PREFIX;
 
 use crate::command::cell_text::tell_cells;
 use crate::command::side_effects::side_effects_text;
@@ -51,6 +52,14 @@ pub(crate) enum Command {
         /// Only show how many events would never be delivered
         #[arg(long)]
         dry_run: bool,
+    },
+    /// Rename a stopped service; it keeps its positions, state, timers and open requests
+    Rename {
+        /// Current name of the service
+        #[arg(value_name = "SERVICE")]
+        group: String,
+        /// Name under which you will deploy it next
+        new_name: String,
     },
     /// Remove a service that is not running, with its positions and dead letters
     Rm {
@@ -169,6 +178,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Unsubscribe { group, topic, dry_run } => {
             unsubscribe(&client, output, &group, &topic, dry_run).await?
         }
+        Command::Rename { group, new_name } => rename(&client, output, &group, new_name).await?,
         Command::Rm { group, delete_state, dry_run } => {
             remove(&client, output, &group, delete_state, dry_run).await?
         }
@@ -185,6 +195,27 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.next(&[&format!("tidings service retrying {group}")]);
         }
     }
+    Ok(())
+}
+
+async fn rename(
+    client: &NodeClient,
+    output: &Output,
+    old: &str,
+    name: String,
+) -> Result<(), CliError> {
+    let renamed = client.call(RenameService::request(old, &RenameRequest { name })).await?;
+    let new = &renamed.name;
+    output.one(&renamed, |_| format!("service {old} renamed to {new}"))?;
+    output.hint(&format!("deploy it as {new}; requests to {old} still reach it"));
+    output.hint(&format!(
+        "if it has a database inbox, first run this in its database:\n  \
+         update tidings.inbox set consumer_group = '{new}' || substr(consumer_group, {}),\n  \
+         topic = case topic when '{TICK_TOPIC_PREFIX}.{old}' then '{TICK_TOPIC_PREFIX}.{new}' else topic end\n  \
+         where split_part(consumer_group, '/', 1) = '{old}';",
+        old.len() + 1
+    ));
+    output.next(&[&format!("tidings service show {new}")]);
     Ok(())
 }
 

@@ -79,6 +79,9 @@ pub(crate) struct ListArgs {
     /// Continue the list that has ended with this cursor
     #[arg(long, allow_hyphen_values = true)]
     cursor: Option<String>,
+    /// Only in the asked cell, and not in all cells
+    #[arg(long)]
+    this_cell: bool,
 }
 
 const KEY_HEADER: [&str; 7] = ["KEY", "VERSION", "BYTES", "TIMERS", "ENTRIES", "ASKS", "STATE"];
@@ -91,7 +94,7 @@ const PAGE_ITEMS_MAX: usize = 1_000;
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
     // Any cell answers for a key.
     let client = match command {
-        Command::Ls(_) | Command::Answers(_) => context.client()?,
+        Command::Ls(ListArgs { this_cell: true, .. }) | Command::Answers(_) => context.client()?,
         _ => context.client_of_any_cell()?,
     };
     let output = &context.output;
@@ -174,7 +177,6 @@ async fn list(client: &NodeClient, output: &Output, args: &ListArgs) -> Result<(
     let prefix = args.prefix.clone().unwrap_or_default();
     let mut keys = Vec::new();
     let mut timers = Vec::new();
-    let mut cell = None;
     let mut cursor = Some(args.cursor.clone().unwrap_or_default());
     while let (Some(from), n_left @ 1..) =
         (&cursor, (args.limit as usize).saturating_sub(keys.len() + timers.len()))
@@ -185,16 +187,15 @@ async fn list(client: &NodeClient, output: &Output, args: &ListArgs) -> Result<(
             cursor: from.clone(),
             limit,
             with_asks: !args.timers,
+            this_cell: args.this_cell,
         };
         cursor = if args.timers {
             let page = client.call(ListTimers::request(group, &query)).await?;
             timers.extend(page.timers);
-            cell = page.cell;
             page.cursor
         } else {
             let page = client.call(ListStates::request(group, &query)).await?;
             keys.extend(page.keys.into_iter().map(with_state_on_one_line));
-            cell = page.cell;
             page.cursor
         };
     }
@@ -202,9 +203,6 @@ async fn list(client: &NodeClient, output: &Output, args: &ListArgs) -> Result<(
         output.list(&timers, &TIMER_HEADER, timer_cells)?
     } else {
         output.list(&keys, &KEY_HEADER, key_cells)?
-    }
-    if let Some(cell) = cell {
-        output.hint(&format!("this list has only the {noun} of cell {cell}"));
     }
     if let Some(cursor) = cursor {
         output.hint(&format!("the list goes on: raise --limit, or add --cursor {cursor}"));

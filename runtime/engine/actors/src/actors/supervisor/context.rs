@@ -82,9 +82,11 @@ pub(crate) async fn join_group(
     }
     let types =
         if is_only_member { DeclaredTypes::Replace(handled) } else { DeclaredTypes::Add(handled) };
-    let CommandReply::Group(group) = process.pubsub().run(create(types)).await? else {
+    let CommandReply::Group(group, former_names) = process.pubsub().run(create(types)).await?
+    else {
         return Err(CommandError::Unknown.into());
     };
+    process.catalog().groups.set_former_names(&name, former_names);
     for (topic, schema) in schemas {
         process.register_schema(topic, schema).await?;
     }

@@ -11,10 +11,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
-use tidings_core::declaration::{Limit, TenantLimit};
+use tidings_core::declaration::TenantLimit;
 use tidings_types::key::key_hash;
 
 use crate::dispatcher::events::tracked_events::KeyId;
+use crate::dispatcher::fairness::local_limit::{CellShare, LocalLimit};
 use crate::dispatcher::fairness::priority_classes::{ClassTurns, PriorityClass};
 use crate::dispatcher::fairness::token_bucket::TokenBucket;
 
@@ -56,7 +57,9 @@ impl Rounds {
 /// The tenants of one group. A tenant that uses nothing is forgotten.
 #[derive(Debug, Default)]
 pub(crate) struct Tenants {
-    limit: Option<TenantLimit>,
+    /// `None` if the group has no limit per tenant.
+    separator: Option<char>,
+    limit: LocalLimit,
     usage: BTreeMap<TenantId, Usage>,
     /// When each tenant must be looked at again, in milliseconds of monotonic time.
     timers: BTreeSet<(u64, TenantId)>,
@@ -83,21 +86,28 @@ pub(crate) fn prefix(key: &[u8], separator: char) -> &[u8] {
 }
 
 impl Tenants {
-    pub(crate) fn separator(&self) -> Option<char> {
-        self.limit.map(|limit| limit.separator)
+    pub(crate) const fn separator(&self) -> Option<char> {
+        self.separator
     }
 
     /// Sets the limit. Returns whether keys now have other tenants than before; then all permits and
     /// counts are void.
-    pub(crate) fn set_limit(&mut self, limit: Option<TenantLimit>, now_ms: u64) -> bool {
-        let has_other_tenants = self.separator() != limit.map(|limit| limit.separator);
+    pub(crate) fn set_limit(
+        &mut self,
+        declared: Option<TenantLimit>,
+        share: CellShare,
+        now_ms: u64,
+    ) -> bool {
+        let separator = declared.map(|it| it.separator);
+        let limit = declared.map(|it| LocalLimit::new(it.limit, share)).unwrap_or_default();
+        let has_other_tenants = self.separator != separator;
         if has_other_tenants {
             *self = Self::default();
         } else if self.limit != limit {
             self.timers = self.usage.keys().map(|&tenant| (0, tenant)).collect();
-            let rate = limit.and_then(|it| it.limit.rate);
-            self.usage.values_mut().for_each(|usage| usage.bucket.change_rate(rate, now_ms));
+            self.usage.values_mut().for_each(|usage| usage.bucket.change_rate(limit.rate, now_ms));
         }
+        self.separator = separator;
         self.limit = limit;
         has_other_tenants
     }
@@ -115,7 +125,7 @@ impl Tenants {
         class: PriorityClass,
         now_ms: u64,
     ) -> bool {
-        let concurrency = self.limit().concurrency;
+        let concurrency = self.limit.concurrency;
         let has_token = self.has_token(tenant, now_ms);
         let usage = self.usage.entry(tenant).or_default();
         let has_place = concurrency.is_none_or(|max| usage.n_running + usage.n_permits < max.get());
@@ -140,7 +150,7 @@ impl Tenants {
     /// Whether the running keys and the permits of a tenant together exceed its concurrency.
     pub(crate) fn is_over_limit(&self, tenant: TenantId) -> bool {
         let usage = self.usage.get(&tenant).copied().unwrap_or_default();
-        self.limit().concurrency.is_some_and(|max| max.get() < usage.n_running + usage.n_permits)
+        self.limit.concurrency.is_some_and(|max| max.get() < usage.n_running + usage.n_permits)
     }
 
     /// Takes back the permit of a key that has used it, or does not need it any more.
@@ -153,11 +163,11 @@ impl Tenants {
     /// Whether there is a token that no permit reserves.
     pub(crate) fn has_token(&self, tenant: TenantId, now_ms: u64) -> bool {
         let usage = self.usage.get(&tenant).copied().unwrap_or_default();
-        u64::from(usage.n_permits) < usage.bucket.n_tokens(self.limit().rate, now_ms)
+        u64::from(usage.n_permits) < usage.bucket.n_tokens(self.limit.rate, now_ms)
     }
 
     pub(crate) fn take_token(&mut self, tenant: TenantId, now_ms: u64) {
-        let rate = self.limit().rate;
+        let rate = self.limit.rate;
         self.change(tenant).bucket.take(rate, now_ms);
     }
 
@@ -195,7 +205,7 @@ impl Tenants {
             return;
         };
         let is_unused = !has_waiting_keys && n_running == 0 && n_permits == 0;
-        let at_ms = match self.limit().rate {
+        let at_ms = match self.limit.rate {
             Some(rate) if is_unused && self.usage.len() <= TENANTS_MAX => {
                 Some(bucket.full_ms(rate))
             }
@@ -211,10 +221,6 @@ impl Tenants {
 
     pub(crate) fn next_timer_ms(&self) -> Option<u64> {
         self.timers.first().map(|&(at_ms, _)| at_ms)
-    }
-
-    fn limit(&self) -> Limit {
-        self.limit.map(|limit| limit.limit).unwrap_or_default()
     }
 
     fn change(&mut self, tenant: TenantId) -> &mut Usage {

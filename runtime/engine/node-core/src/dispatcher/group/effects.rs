@@ -8,6 +8,7 @@ use tidings_types::layout::command::PoisonEvent;
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 
 use crate::dispatcher::failures::event_history::EventHistory;
+use crate::dispatcher::fairness::local_limit::CellShare;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::keyed_state::timers::Timers;
 use crate::dispatcher::members::event_types::MemberIdx;
@@ -33,6 +34,8 @@ impl GroupDispatcher {
             self.members.forget_topic(topic);
         }
         self.scheduler.types.set_topics(&snapshot.topic_names);
+        self.scheduler.cell_share =
+            snapshot.ownership.as_deref().map(CellShare::of).unwrap_or_default();
         self.scan.cell_filters.clone_from(&snapshot.cell_filters);
         snapshot.subscriptions.iter().for_each(|it| self.scan.add_subscription(it));
         snapshot.redriven.iter().for_each(|dead_letter| self.scheduler.add_redriven(dead_letter));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_core::declaration::{Batching, Declaration, Limit};
+use tidings_core::declaration::{Batching, Declaration};
 use tidings_core::worker_batches::Delivery;
 use tidings_types::layout::records::Event;
 use tidings_types::layout::row::row_bytes;
@@ -19,6 +19,7 @@ use crate::dispatcher::events::key_table::{AttemptKind, Queue, Route};
 use crate::dispatcher::events::tracked_events::{KeyId, Stage, TrackedId};
 use crate::dispatcher::failures::event_history::EventHistory;
 use crate::dispatcher::failures::member_health::Handlers;
+use crate::dispatcher::fairness::local_limit::LocalLimit;
 use crate::dispatcher::fairness::priority_classes::{PerClass, PriorityClass};
 use crate::dispatcher::members::event_types::MemberIdx;
 
@@ -62,7 +63,7 @@ struct OpenBatch {
 impl Scheduler {
     /// Whether the author has limited the group or its tenants.
     pub(crate) fn has_limits(&self) -> bool {
-        self.limit != Limit::default() || self.tenants.separator().is_some()
+        self.limit != LocalLimit::default() || self.tenants.separator().is_some()
     }
 
     /// Whether the limits of the author and of memory allow another batch.
@@ -90,7 +91,7 @@ impl Scheduler {
     /// Whether the group has reached its concurrency or its rate. A worker runs one call at a time, so the concurrency
     /// is the number of batches.
     pub(super) fn is_at_limit(&self) -> bool {
-        let Limit { concurrency, rate } = self.limit;
+        let LocalLimit { concurrency, rate } = self.limit;
         concurrency.is_some_and(|max| self.batches.n_running() >= max.get() as usize)
             || self.bucket.n_tokens(rate, self.turn.mono_ms) == 0
     }

@@ -56,7 +56,7 @@ impl Subject {
             credential: None,
         };
         node.turn(Input::Request { request: command.into(), reply: 1 });
-        let Some((1, Ok(CommandReply::Group(group)))) = node.reply() else { panic!("no group") };
+        let Some((1, Ok(CommandReply::Group(group, _)))) = node.reply() else { panic!("no group") };
         let handled = ["t.v1", EXPIRY_TYPE].into_iter().map(EventFilter::of_type).collect();
         let declaration = Declaration { handled: Some(handled), ..Declaration::default() };
         node.turn(Input::JoinGroup { group, declaration: Box::new(declaration), reply: 2 });

@@ -106,6 +106,7 @@ impl Chains<'_> {
     }
 
     fn timer_token(self, group: &str, topic: TopicId, event: &Event) -> u64 {
-        timer_token(group, &self.reader.topic_text(topic), event)
+        let former_names = self.admin.node.catalog().groups.former_names(group);
+        timer_token(former_names.original(group), &self.reader.topic_text(topic), event)
     }
 }

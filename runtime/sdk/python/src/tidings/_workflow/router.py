@@ -117,7 +117,8 @@ class Router:
             return
         if store.open and self._plan.workflows[cx.event_type].if_running == "skip":
             return self._skip(f"the start was skipped, because {store.open} is still open")
-        seed = token_of(f"{cx.service}\n{cx.key}\n{cx.event_id}\n{cx.event_type}")
+        service = cx._delivery.original_service or cx.service
+        seed = token_of(f"{service}\n{cx.key}\n{cx.event_id}\n{cx.event_type}")
         run = Run(cx.event_id, cx.event_type, cx.topic, seed, "open", input, self._draft.now_ms())
         run.parent = cx.header(PARENT_HEADER)
         store.add_caller(run)

@@ -61,7 +61,7 @@ fn create_group(
     let topics = vec![TopicName::new("orders").unwrap()];
     let types = DeclaredTypes::default();
     match run(state, Command::CreateGroup { name, topics, start, types, credential: None })? {
-        CommandReply::Group(group) => Ok(group),
+        CommandReply::Group(group, _) => Ok(group),
         other => panic!("{other:?}"),
     }
 }

@@ -185,7 +185,7 @@ fn add_item(
 ) {
     let idx = ask.items.len() as u32;
     // No group has the default id, so the request to an unknown group is answered as unavailable.
-    let group = state.group_ids.get(request.group.as_str()).copied().unwrap_or_default();
+    let group = state.groups().asked_as(request.group.as_str()).unwrap_or_default();
     ask.items.push(Item {
         group,
         topic,

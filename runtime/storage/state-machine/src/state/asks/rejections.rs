@@ -118,6 +118,7 @@ impl AskQueries<'_> {
             }
         }
         for ticket in sections.iter().filter_map(answered_ticket) {
+            let ticket = self.state.requests().relocated(ticket);
             match self.state.requests().ticket_state(group, &ticket) {
                 TicketState::NotNamed(asked) => {
                     let group = found.name.to_string();
@@ -181,7 +182,7 @@ impl AskQueries<'_> {
             };
 
             let Some(group) =
-                self.state.group_ids.get(name).and_then(|id| self.state.groups.get(id))
+                self.state.groups().asked_as(name).and_then(|id| self.state.groups.get(&id))
             else {
                 return Err(Rejection::NoSuchGroup { group: name.to_owned() });
             };

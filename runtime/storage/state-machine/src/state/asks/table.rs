@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use tidings_types::fair_quota::FairQuota;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::limits::ALL_ASKS_BYTES_MAX;
+use tidings_types::memory_scale::MemoryScale;
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
 use crate::collections::agenda::Agenda;
@@ -48,6 +49,8 @@ pub(crate) struct AskTable {
     pub(crate) n_bytes: Tally<GroupId>,
     #[serde(skip)]
     pub(crate) stored_bytes: Tally<GroupId>,
+    #[serde(skip)]
+    pub(crate) scale: MemoryScale,
 }
 
 /// What the indexes have of one ask. The default stands for no ask.
@@ -142,7 +145,8 @@ impl AskTable {
     /// because its answer frees the capacity of that ask. Groups that ask each other would otherwise wait for each other.
     pub(crate) fn quota_bytes(&self, group: GroupId, is_asked: bool) -> usize {
         let all_bytes = self.n_bytes.sum() + self.pages.summary_bytes.sum();
-        let quota = FairQuota::new(BYTES_MAX, all_bytes, self.memory_bytes(group));
+        let quota =
+            FairQuota::new(self.scale.apply(BYTES_MAX), all_bytes, self.memory_bytes(group));
         if is_asked { quota.burst_bytes() } else { quota.quota_bytes() }
     }
 

@@ -6,21 +6,22 @@ use tidings_types::cell::moves::{MoveRefused, Release};
 use tidings_types::cell::{
     Cell, CellConflict, CellSettings, Channel, ChannelCursor, LogPlace, Partitioner,
 };
+use tidings_types::disk_quota::QuotaLimits;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
-use tidings_types::event::NewEvent;
-use tidings_types::id::{ProducerId, Sequence, TypeHash};
-use tidings_types::layout::cell_command::{CellCommand, Received, RecoveryReport};
+use tidings_types::event::{EventTiming, NewEvent};
+use tidings_types::id::{ProducerId, Sequence, TopicId, TypeHash};
+use tidings_types::layout::cell_command::{CellCommand, Note, Received, RecoveryReport};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::headers::{ReplyAddress, put_from_broker};
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::reply::{Reply, ReplyBody};
 use tidings_types::layout::transaction::Transaction;
-use tidings_types::name::TopicName;
+use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
-use tidings_types::ticket::Ticket;
+use tidings_types::ticket::{Ticket, request_identity};
 
 use crate::state::StateMachine;
 use crate::support_test::{GROUP, TOPIC, ack, apply, command, create_group, names, with_events};
@@ -191,6 +192,63 @@ fn with_ticket_answer() -> StateMachine {
     };
     apply(&mut state, SectionKind::Transaction, &transaction.encode());
     state
+}
+
+/// The ticket has the offset that its request had before the restore.
+#[test]
+fn a_restored_cell_answers_a_ticket_from_before_the_restore() {
+    let identity = request_identity("id", 0);
+    let deadline_ms = Some(60_000);
+    let answer = Note::TicketAnswer {
+        position: TopicOffset::new(TOPIC, Offset::new(7)),
+        identity,
+        deadline_ms,
+        group: GroupName::new("group").unwrap(),
+        body: ReplyBody::Json("true".into()),
+    };
+    let receive = |state: &mut StateMachine, note| {
+        run(state, CellCommand::Receive(Received { notes: vec![note], ..Received::default() }))
+            .unwrap();
+    };
+    let mut state = restored(&running(1), 1_000);
+    run(&mut state, CellCommand::Confirm { released: Vec::new(), ends: [].into() }).unwrap();
+    receive(&mut state, answer.clone());
+    let (_, postponed) = state.cells().link().notes_after(0).next().unwrap();
+    assert_eq!((postponed.to, &postponed.note), (Channel::Cell(1), &answer));
+
+    run(&mut state, CellCommand::Receive(received(2, 1))).unwrap();
+    let position = TopicOffset::new(TOPIC, Offset::ZERO);
+    let ticket = Ticket { position, identity, cell: 1, deadline_ms };
+    let transaction = Transaction {
+        group: GROUP,
+        topic: TOPIC,
+        offset: Offset::ZERO,
+        type_hash: TypeHash::default(),
+        epoch: state.groups[&GROUP].epoch,
+        emitted: vec![Reply::Later { ticket, groups: Vec::new() }.section(KEY).unwrap()],
+    };
+    apply(&mut state, SectionKind::Transaction, &transaction.encode());
+    receive(&mut state, answer);
+    let (_, last) = state.cells().link().notes_after(0).last().unwrap();
+    assert_eq!(last.to, Channel::Cell(2));
+    assert!(
+        matches!(&last.note, Note::Answer { answer: Answer::Replied(json), .. } if &**json == "true")
+    );
+}
+
+#[test]
+fn a_topic_that_is_full_in_another_cell_rejects_publishers_and_takes_arrivals() {
+    let mut state = running(1);
+    let decide = |state: &mut StateMachine, full: &[(TopicId, u16)]| {
+        run(state, CellCommand::SetFullElsewhere(full.iter().copied().collect())).unwrap();
+        let quotas = state.disk().due_disk_quotas(QuotaLimits::of_spare(1 << 30)).unwrap();
+        command(state, Command::SetDiskQuotas(quotas)).unwrap();
+        state.disk().disk_quotas().check_topic(TOPIC, EventTiming::Immediate)
+    };
+    assert_eq!(decide(&mut state, &[(TOPIC, 2)]), Err(Refused::FullInCell { cell: 2 }));
+    assert_eq!(state.cells().full_topics().count(), 0, "the cells must not keep each other full");
+    run(&mut state, CellCommand::Receive(received(2, 1))).unwrap();
+    assert_eq!(decide(&mut state, &[]), Ok(()));
 }
 
 #[test]

@@ -41,6 +41,8 @@ pub struct LinkState {
     pub last_recovery: Option<Arc<RecoveryReport>>,
     /// The cells that have left for good, for which nothing waits. This cell can be among them.
     pub retired: BTreeSet<u16>,
+    /// The shared topics that have used up their disk quota in another cell, each with that cell.
+    pub full_elsewhere: BTreeMap<TopicId, u16>,
     pub(crate) cursors: BTreeMap<Channel, Arc<ChannelCursor>>,
     /// For each topic that has had a read model, the cursors of its partitions.
     pub(crate) mirrors: BTreeMap<TopicId, Arc<MirrorCursors>>,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tidings_types::cell::{Cell, CellConflict, CellSettings, ForeignKey, SENDER_GROUP};
+use tidings_types::disk_quota::Holder;
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::name::TopicName;
@@ -85,6 +86,14 @@ impl<'a> CellQueries<'a> {
     pub fn settings(self) -> Option<CellSettings> {
         let topics = self.shared_topics().map(|(_, name)| name.clone()).collect();
         Some(CellSettings { cell: self.state.cell()?, topics })
+    }
+
+    /// The shared topics that have used up their quota of this cell's own disks.
+    pub fn full_topics(self) -> impl Iterator<Item = &'a TopicName> {
+        let quotas = &self.state.disk_quotas;
+        self.shared_topics().filter_map(|(topic, name)| {
+            quotas.is_used_up_here(Holder::Events(topic)).then_some(name)
+        })
     }
 
     /// Checks that this cell has the state of a key.

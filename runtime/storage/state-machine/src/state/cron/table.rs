@@ -91,6 +91,14 @@ impl CronTable {
         Arc::make_mut(&mut self.schedules).remove(name)
     }
 
+    /// Renames a schedule, if it exists. It keeps its next time.
+    pub(crate) fn rename(&mut self, before: &ScheduleName, after: ScheduleName) {
+        let schedules = Arc::make_mut(&mut self.schedules);
+        if let Some(schedule) = schedules.remove(before) {
+            schedules.insert(after, schedule);
+        }
+    }
+
     pub(crate) fn remove_group(&mut self, group: GroupId) {
         Arc::make_mut(&mut self.schedules).retain(|_, it| it.definition.group != Some(group));
     }

@@ -12,6 +12,10 @@ use crate::state::StateMachine;
 /// this fraction of the others. With a single quota, one full topic would stop the whole outbox.
 const OUTBOX_QUOTAS: u64 = 4;
 
+/// The multiple of its quota up to which a shared topic takes events from other cells. The quota shrinks with the spare
+/// space, so such a topic still leaves a fifth of a small disk to the others.
+const OVERFLOW_QUOTAS: u64 = 4;
+
 /// Queries about disk usage and its limits.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskQueries<'a> {
@@ -78,22 +82,38 @@ impl<'a> DiskQueries<'a> {
         let mut usage = self.charged_usage(quota_bytes);
         usage.retain(|(holder, _)| !matches!(holder, Holder::Replies(_)));
         let reply_limits = self.due_reply_limits(limits, &usage);
-        let used_up = usage.into_iter().filter_map(|(holder, n_bytes)| {
-            let slack = if current.used_up.contains(&holder) { quota_bytes / 8 } else { 0 };
-            (n_bytes >= quota_bytes - slack).then_some(holder)
-        });
-        let due = DiskQuotas {
+        let mut due = DiskQuotas {
             quota_bytes,
-            used_up: used_up.collect(),
             burst_allowances: self.due_burst_allowances(burst_allowance_bytes),
             reply_limits,
             is_disk_full,
+            ..DiskQuotas::default()
         };
+        for (holder, n_bytes) in usage {
+            let slack = if current.is_used_up_here(holder) { quota_bytes / 8 } else { 0 };
+            if n_bytes < quota_bytes - slack {
+                continue;
+            }
+            due.used_up.insert(holder);
+            if let Holder::Events(topic) = holder
+                && self.state.cells().is_shared(topic)
+                && (is_disk_full || n_bytes / OVERFLOW_QUOTAS >= quota_bytes)
+            {
+                due.overflowing.insert(topic);
+            }
+        }
+        for (&topic, &cell) in &self.state.link.full_elsewhere {
+            if due.used_up.insert(Holder::Events(topic)) {
+                due.full_elsewhere.insert(topic, cell);
+            }
+        }
         // Errors name the quota, so it must not be far from the truth.
         let has_moved = current.quota_bytes.abs_diff(quota_bytes) > current.quota_bytes / 4;
         let differs = due.used_up != current.used_up
             || due.burst_allowances != current.burst_allowances
             || !due.reply_limits.is_empty()
+            || due.full_elsewhere != current.full_elsewhere
+            || due.overflowing != current.overflowing
             || due.is_disk_full != current.is_disk_full;
         (differs || has_moved && !due.used_up.is_empty()).then_some(due)
     }

@@ -28,12 +28,9 @@ impl DuplicateQueries<'_> {
         let of_topic = self.state.recent_ids.shortened_windows(now_ms).find(|(id, _)| *id == topic);
         let of_topic = of_topic.map_or(DUPLICATE_WINDOW, |(_, window)| window);
         let Some(asked) = asked else { return of_topic };
-        let of_group = self
-            .state
-            .requests()
-            .shortened_reply_windows(now_ms)
-            .into_iter()
-            .find(|(name, _)| name == asked);
+        let id_of = |name: &GroupName| self.state.groups().asked_as(name.as_str());
+        let mut shortened = self.state.requests().shortened_reply_windows(now_ms).into_iter();
+        let of_group = shortened.find(|(name, _)| id_of(name) == id_of(asked));
         of_group.map_or(DUPLICATE_WINDOW, |(_, window)| window).max(of_topic)
     }
 

@@ -24,6 +24,7 @@ use tidings_types::layout::scheduled::ScheduledRef;
 use tidings_types::limits::{
     DUPLICATE_WINDOW, DUPLICATE_WINDOW_BYTES_MAX, RECENTLY_SCHEDULED_IDS_MAX, WAITING_IDS_MAX,
 };
+use tidings_types::memory_scale::MemoryScale;
 use tidings_types::offset::Offset;
 use tidings_types::ownership::Ownership;
 use tidings_types::seam::millis;
@@ -57,6 +58,8 @@ pub(crate) struct RecentIds {
     unknown_until_ms: BTreeMap<TopicId, u64>,
     /// Removed topics whose ids may still be in `waiting`.
     removed_topics: Vec<TopicId>,
+    #[serde(skip)]
+    pub(crate) scale: MemoryScale,
 }
 
 /// What decides, besides its own fields, which earlier events an event can repeat.
@@ -188,7 +191,8 @@ impl RecentIds {
             let evicted_ms = self.evicted_ms.entry(topic).or_default();
             *evicted_ms = stored_ms.max(*evicted_ms);
         };
-        while let Some(Evicted { topic, stored_ms }) = self.appended.evict(APPENDED_BYTES_MAX) {
+        let bytes_max = self.scale.apply(APPENDED_BYTES_MAX);
+        while let Some(Evicted { topic, stored_ms }) = self.appended.evict(bytes_max) {
             shorten_window(topic, stored_ms);
         }
         while let Some(id) = self.scheduled.evict(RECENTLY_SCHEDULED_IDS_MAX) {

@@ -8,7 +8,7 @@ use tidings_types::credential::Permissions;
 use tidings_types::effect::GroupSnapshot;
 use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::id::{GroupId, NodeId, ProcessId, TopicId};
-use tidings_types::name::{GroupName, groups_named};
+use tidings_types::name::{FormerNames, GroupName, groups_named};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::ownership::CellFilter;
 use tidings_types::timer::TIMER_TYPE;
@@ -131,6 +131,21 @@ impl<'a> GroupQueries<'a> {
     pub fn stateful(self, name: &GroupName) -> Option<GroupId> {
         let id = *self.state.group_ids.get(name)?;
         self.state.groups.get(&id)?.state.is_some().then_some(id)
+    }
+
+    /// The group that gets the requests to a name: the group that has it, or had it before a rename.
+    pub(crate) fn asked_as(self, name: &str) -> Option<GroupId> {
+        self.state.group_ids.get(name).or_else(|| self.state.renamed_ids.get(name)).copied()
+    }
+
+    /// As [`StateMachine::group`], but a former name finds the group too. It is for callers, and not for operators.
+    pub fn asked(self, name: &GroupName) -> Option<GroupView> {
+        self.state.group_by_id(self.asked_as(name.as_str())?)
+    }
+
+    /// The earlier names of a group. A missing group has none.
+    pub fn former_names(self, group: GroupId) -> FormerNames {
+        self.state.groups.get(&group).map(|it| it.former_names.clone()).unwrap_or_default()
     }
 
     /// The group with this name, and the groups of the broadcast service with this name.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tidings_types::limits::{ALL_STEPS_BYTES_MAX, POISON_EVENTS_MAX, REDRIVEN_BYTES_MAX};
+use tidings_types::memory_scale::MemoryScale;
 
 /// Bytes of error texts of failed attempts over all groups. Beyond it, attempts are stored without
 /// a text.
@@ -15,9 +16,20 @@ pub(crate) struct Quota {
     message_bytes: usize,
     n_poison_events: usize,
     step_bytes: usize,
+    pub(crate) scale: MemoryScale,
 }
 
 impl Quota {
+    pub(crate) fn new(scale: MemoryScale) -> Self {
+        Self { scale, ..Self::default() }
+    }
+
+    /// The memory that groups share for their steps. [`ALL_STEPS_BYTES_MAX`] stays the hard limit, so that begun jobs can
+    /// still finish after the scale has shrunk.
+    pub(crate) const fn step_capacity_bytes(&self) -> usize {
+        self.scale.apply(ALL_STEPS_BYTES_MAX)
+    }
+
     /// The bytes that are left for redriven events.
     pub(crate) const fn free_redriven_bytes(&self) -> u64 {
         REDRIVEN_BYTES_MAX as u64 - self.redriven_bytes

@@ -25,7 +25,7 @@ use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::row::RowTimer;
 use tidings_types::limits::{EVENT_CRASHES_MAX, GROUP_SHARED_SUBSCRIPTIONS_MAX};
-use tidings_types::name::{CredentialName, GroupName};
+use tidings_types::name::{CredentialName, FormerNames, GroupName};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::ownership::Ownership;
 use tidings_types::workflow::WORKFLOW_TIMER_TYPE;
@@ -83,6 +83,9 @@ pub(crate) fn group_mut(groups: &mut Groups, group: GroupId) -> Result<&mut Grou
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Group {
     pub(crate) name: GroupName,
+    pub(crate) former_names: FormerNames,
+    /// The processes that ran it under a former name. One that was only suspended must not rejoin.
+    pub(crate) former_members: BTreeMap<NodeId, Incarnation>,
     pub(crate) subscriptions: BTreeMap<TopicId, Subscription>,
     pub(crate) members: BTreeMap<NodeId, Incarnation>,
     pub(crate) removals: Removals,
@@ -139,6 +142,8 @@ impl Group {
     pub(crate) fn new(name: GroupName, now_ms: u64) -> Self {
         Self {
             name,
+            former_names: FormerNames::default(),
+            former_members: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
             members: BTreeMap::new(),
             removals: BTreeMap::new(),

@@ -21,7 +21,6 @@ use tidings_types::layout::transfer::{
     Fate, ImportStep, KeptAnswer, MovedAsk, MovedDeadLetter, MovedEvents, OpenDelivery, PlacedFate,
     Record, ReplayMark,
 };
-use tidings_types::limits::ALL_STEPS_BYTES_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ownership::Role;
 use tidings_types::priority::Priority;
@@ -185,7 +184,7 @@ pub(super) fn unpack(
         _ => None,
     });
     let step_bytes: usize = incoming.steps.values().chain(new_steps).map(Journal::n_bytes).sum();
-    if state.quota.step_bytes() + step_bytes > ALL_STEPS_BYTES_MAX {
+    if state.quota.step_bytes() + step_bytes > state.quota.step_capacity_bytes() {
         return Err(Refused::Step(StepRefused::NoCapacity));
     }
     let sections = check_sections(state, &events)?;
@@ -431,7 +430,7 @@ fn keep_answer(
     effects: &mut Vec<Effect>,
 ) {
     let Some(address) = event.reply_address() else { return };
-    let Some(&group) = state.group_ids.get(address.group) else { return };
+    let Some(group) = state.groups().asked_as(address.group) else { return };
     let fingerprint = Fingerprint::of(records, None, event);
     let Some(fingerprint) = fingerprint.filter(|it| state.requests.offset_of(it).is_none()) else {
         return;

@@ -14,6 +14,7 @@ use tidings_types::effect::Effect;
 use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::limits::{ANSWER_INDEX_BYTES_MAX, ANSWER_KEPT_FOR};
+use tidings_types::memory_scale::MemoryScale;
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 use tidings_types::seam::millis;
 
@@ -56,6 +57,8 @@ pub(crate) struct AnswerIndex {
     memory: Usage<Caller, GroupId>,
     #[serde(skip)]
     disk: Usage<GroupId, Caller>,
+    #[serde(skip)]
+    pub(crate) scale: MemoryScale,
 }
 
 impl AnswerIndex {
@@ -92,7 +95,7 @@ impl AnswerIndex {
         }
         self.update(number, |batch| batch.push(new, now_ms, effects));
         self.by_id.insert(new.fingerprint.hash, number);
-        while self.memory.sum() > BYTES_MAX
+        while self.memory.sum() > self.scale.apply(BYTES_MAX)
             && let Some(caller) = self.memory.largest_holder()
             && let Some(oldest) = self.memory.next_to_drop(caller)
         {

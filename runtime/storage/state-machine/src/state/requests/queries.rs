@@ -182,6 +182,32 @@ impl RequestQueries<'_> {
         }
     }
 
+    /// The ticket with the present position of its request.
+    ///
+    /// A restored cell reads the requests since its backup from the broker again, at other offsets. Their handlers take
+    /// tickets with the same identities and deadlines as before, while other cells still hold the old tickets.
+    pub(crate) fn relocated(self, ticket: Ticket) -> Ticket {
+        let requests = &self.state.requests;
+        let has_request = |position: TopicOffset| {
+            position.topic == ticket.position.topic
+                && requests.get(position).is_some_and(|it| it.identity == ticket.identity)
+        };
+        let answered = requests.answers.get(ticket.position);
+        let is_current = has_request(ticket.position)
+            || answered.is_some_and(|it| it.has_identity(ticket.identity));
+        let is_own = self.state.cell().is_some_and(|cell| cell.number == ticket.cell.max(1));
+        let Some(deadline_ms) = ticket.deadline_ms.filter(|_| is_own && !is_current) else {
+            return ticket;
+        };
+        let mut candidates = requests.deadlines.at(deadline_ms).filter(|&it| has_request(it));
+        match (candidates.next(), candidates.next()) {
+            (Some(position), None) if self.state.ancestry.is_some() => {
+                Ticket { position, ..ticket }
+            }
+            _ => ticket,
+        }
+    }
+
     /// What the answer of this group to a ticket would do.
     pub(crate) fn ticket_state(self, group: GroupId, ticket: &Ticket) -> TicketState {
         // A cluster that is no cell can only become the first cell.
@@ -207,9 +233,11 @@ impl RequestQueries<'_> {
             Stage::Unsettled => TicketState::Unsettled(request.group),
             Stage::Forwarded { .. } => TicketState::Unknown,
             Stage::Deferred { services, .. } => {
-                let name = self.state.groups.get(&group).map_or("", |it| it.name.as_str());
-                let names = [name, service_of(name).0];
-                let is_named = names.into_iter().any(|it| services.contains(&name_hash(it)));
+                let found = self.state.groups.get(&group);
+                let name = found.map_or("", |it| it.name.as_str());
+                let former = found.into_iter().flat_map(|it| it.former_names.as_slice());
+                let mut names = former.map(GroupName::as_str).chain([name, service_of(name).0]);
+                let is_named = names.any(|it| services.contains(&name_hash(it)));
                 if is_named { TicketState::Open } else { TicketState::NotNamed(request.group) }
             }
         }

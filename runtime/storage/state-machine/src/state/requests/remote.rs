@@ -65,7 +65,7 @@ pub(crate) fn open_remote_request(
     address: ReturnAddress,
     effects: &mut Vec<Effect>,
 ) {
-    let asked = event.reply_address().and_then(|it| Some((it, *state.group_ids.get(it.group)?)));
+    let asked = event.reply_address().and_then(|it| Some((it, state.groups().asked_as(it.group)?)));
     let Some((reply_address, group)) = asked else {
         return send_answer(state, address, Answer::Unavailable, 0, effects);
     };
@@ -94,7 +94,7 @@ fn join_request(
 ) {
     if let Some(answered) = state.requests.answers.get(position)
         && let Some(asked) = repeat.reply_address()
-        && let Some(&group) = state.group_ids.get(asked.group)
+        && let Some(group) = state.groups().asked_as(asked.group)
         && answered.is_between(asked.caller, group)
     {
         let source = answered.source();
@@ -107,7 +107,7 @@ fn join_request(
             Asker::Ask { .. } | Asker::OtherCells => false,
         };
         (is_of_caller || request.return_to.iter().any(|it| it.request == address.request))
-            && state.group_ids.get(asked.group) == Some(&request.group)
+            && state.groups().asked_as(asked.group) == Some(request.group)
     };
     let request = state.requests.get(position).filter(is_same).cloned();
     share_answer(state, position, request, address, effects);

@@ -20,6 +20,7 @@ use tidings_types::fair_quota::FairQuota;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::cell_command::RequestName;
 use tidings_types::limits::OPEN_REQUESTS_BYTES_MAX;
+use tidings_types::memory_scale::MemoryScale;
 use tidings_types::name::GroupName;
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
@@ -121,6 +122,8 @@ pub(crate) struct RequestTable {
     open_bytes: Tally<Caller>,
     #[serde(skip)]
     open_bytes_by_group: Tally<(Caller, GroupId)>,
+    #[serde(skip)]
+    pub(crate) scale: MemoryScale,
 }
 
 /// The open requests of one caller to one group.
@@ -183,7 +186,8 @@ impl RequestTable {
     /// A caller's quota for open requests to one group, which already take `of_group` bytes.
     fn quota(&self, caller: &Caller, of_group: usize) -> FairQuota {
         let of_caller = self.open_bytes.of(caller);
-        let caller_quota = FairQuota::new(OPEN_BYTES_MAX, self.open_bytes.sum(), of_caller);
+        let capacity_bytes = self.scale.apply(OPEN_BYTES_MAX);
+        let caller_quota = FairQuota::new(capacity_bytes, self.open_bytes.sum(), of_caller);
         FairQuota::new(caller_quota.quota_bytes(), of_caller, of_group)
     }
 

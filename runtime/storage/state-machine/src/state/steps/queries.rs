@@ -7,6 +7,7 @@ use tidings_types::id::GroupId;
 use tidings_types::layout::journal::Journal;
 use tidings_types::layout::records::only_event;
 use tidings_types::limits::{EVENT_STEPS_MAX, EVENT_WITH_STEPS_BYTES_MAX, STEP_OUTLINE_BYTES_MAX};
+use tidings_types::name::topic_before_renames;
 use tidings_types::name::{GroupName, service_of};
 use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::step::{EventIdentity, KeyPrefix, OpenSteps, Step, StepRecord, StepRefused};
@@ -159,9 +160,11 @@ impl<'a> StepQueries<'a> {
             return Err(StepRefused::NoCapacity);
         }
         let published = found.dead_letters.redriven_original(event).cloned().and_then(only_event);
+        let original = found.former_names.original(found.name.as_str());
+        let topic = self.state.topic_name(event.topic).ok_or(StepRefused::Fenced)?;
         let prefix = KeyPrefix {
-            service: service_of(found.name.as_str()).0,
-            topic: self.state.topic_name(event.topic).ok_or(StepRefused::Fenced)?.shown(),
+            service: service_of(original).0,
+            topic: &topic_before_renames(topic.shown(), original),
             event: published.as_ref().map_or(identity, event_identity),
             discarded_ms: found.dead_letters.steps_discarded_ms(event),
         };

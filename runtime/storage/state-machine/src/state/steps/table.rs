@@ -204,7 +204,7 @@ impl StepTable {
     }
 
     pub(crate) const fn memory_quota(&self, quota: &Quota) -> FairQuota {
-        FairQuota::new(ALL_STEPS_BYTES_MAX, quota.step_bytes(), self.n_bytes)
+        FairQuota::new(quota.step_capacity_bytes(), quota.step_bytes(), self.n_bytes)
     }
 
     /// The use of the reserve; `None` within the disk quota.

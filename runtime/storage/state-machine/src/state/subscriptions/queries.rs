@@ -202,9 +202,9 @@ impl SubscriptionQueries<'_> {
         }
     }
 
-    /// The ids of a group and a topic, if that group reads that topic.
+    /// The ids of a group and a topic, if that group reads that topic. A former name of the group counts too.
     pub fn find(self, group: &GroupName, topic: &TopicName) -> Option<(GroupId, TopicId)> {
-        let group = *self.state.group_ids.get(group)?;
+        let group = self.state.groups().asked_as(group.as_str())?;
         let topic = self.state.topics.id(topic)?;
         self.state.groups.get(&group)?.subscriptions.contains_key(&topic).then_some((group, topic))
     }

@@ -176,7 +176,9 @@ pub(crate) fn admit_ids(
         if records.is_scheduled() || event.is_from_broker() {
             return true;
         }
-        let Some(&group) = state.group_ids.get(address.group) else { return true };
+        let asked =
+            state.group_ids.get(address.group).or_else(|| state.renamed_ids.get(address.group));
+        let Some(&group) = asked else { return true };
         state.requests.admits(address.caller, group, &mut n_added_bytes)
     };
     state.recent_ids.admit(

@@ -13,7 +13,7 @@ use tidings_types::limits::{
 };
 use tidings_types::name::CredentialName;
 use tidings_types::quota::{Quota, QuotaExceeded, Usage};
-use tidings_types::schema::RegisteredSchema;
+use tidings_types::schema::{RegisteredSchema, SchemaOwner};
 
 /// The schemas of each topic that has any, the newest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,6 +111,16 @@ impl Schemas {
     ) -> u32 {
         let topics: Vec<_> = self.0.keys().copied().collect();
         topics.into_iter().map(|topic| self.remove(topic, |it| is_selected(topic, it), false)).sum()
+    }
+
+    /// Gives the schemas of one owner to another, in place of its own.
+    pub(crate) fn change_owner(&mut self, old: &SchemaOwner, new: &SchemaOwner) {
+        self.remove_all(|_, schema| schema.owner == *new);
+        for schema in Arc::make_mut(&mut self.0).values_mut().flatten() {
+            if schema.owner == *old {
+                schema.owner = new.clone();
+            }
+        }
     }
 }
 

@@ -128,6 +128,15 @@ impl Topics {
         id
     }
 
+    /// Renames a topic. The caller has checked that the topic exists and the name is free.
+    pub(crate) fn rename(&mut self, topic: TopicId, name: TopicName) {
+        let found = self.by_id.get_mut(&topic).expect("checked by the caller");
+        let by_name = Arc::make_mut(&mut self.by_name);
+        by_name.remove(&found.name);
+        assert!(by_name.insert(name.clone(), topic).is_none(), "checked by the caller");
+        found.name = name;
+    }
+
     /// The partitions that are handled here. `None` unless the topic is shared.
     pub(crate) fn ownership_of(&self, topic: TopicId) -> Option<&Arc<Ownership>> {
         self.ownership.as_ref().filter(|_| self.get(topic).is_some_and(|it| it.is_shared))

@@ -1,22 +1,37 @@
-//! How much memory the store of a node may use on its machine.
+//! The memory budget of a node, and the sizes that follow from it.
 //!
-//! A flush writes each page that has a changed row. With many keys, a larger buffer lets more changes share a page, and
-//! a larger cache spares the reads of these pages. Both take their memory only as rows arrive.
+//! Every cache and quota takes its memory only as it fills, and few loads fill all of them. So their sum may exceed the
+//! budget. A node that nevertheless gets close to it reports that, and the leader throttles publishers.
 
 use std::fs;
 use std::path::Path;
 
-use tidings_types::limits::{STORE_BUFFER_BYTES_MAX, STORE_FLUSH_BYTES, STORE_MEMORY_BYTES_MIN};
+use tidings_types::limits::{
+    PAYLOAD_BYTES_DEFAULT, STORE_BUFFER_BYTES_MAX, STORE_FLUSH_BYTES, STORE_MEMORY_BYTES_MIN,
+    TAIL_BYTES_MAX, TAIL_PINNED_BYTES_MAX, TRACKED_POOL_EVENTS,
+};
+use tidings_types::memory_scale::{FULL_SCALE_BYTES, MEMORY_BUDGET_BYTES_MIN, MemoryScale};
 
-/// The fraction of the machine's memory that the store gets by default. The rest is for services, for other processes,
-/// and for the kernel's cache of the log.
-const MACHINE_FRACTION: usize = 8;
+/// The fraction of the budget that the store gets. The rest is for the replicated state, for services, and for the
+/// kernel's cache of the log.
+const STORE_FRACTION: usize = 8;
 /// The most memory that the store gets by default.
-const DEFAULT_BYTES_MAX: usize = 2 << 30;
+const STORE_BYTES_MAX: usize = 2 << 30;
 /// The largest write buffer. Each checkpoint needs a flush, so a larger buffer would rarely fill.
 const LARGEST_BUFFER_BYTES: usize = 4 * STORE_BUFFER_BYTES_MAX;
+/// The fraction of the budget that is left when memory counts as low. It is for the events that are on their way.
+const HEADROOM_FRACTION: usize = 8;
+
+/// The memory that a node's process should stay within.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct MemoryBudget {
+    pub(crate) n_bytes: usize,
+}
 
 /// The sizes of the parts of one store.
+///
+/// A flush writes each page that has a changed row. With many keys, a larger buffer lets more changes share a page, and
+/// a larger cache spares the reads of these pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StoreSizes {
     /// The size at which the write buffer is flushed.
@@ -27,21 +42,54 @@ pub(crate) struct StoreSizes {
     pub(crate) cache_bytes: usize,
 }
 
+impl MemoryBudget {
+    /// The smallest budget with full sizes. It also stands in where the memory is unknown, as on macOS.
+    pub(crate) const FULL: Self = Self { n_bytes: FULL_SCALE_BYTES };
+
+    /// The configured budget, or else the memory of the container or the machine.
+    pub(crate) fn new(configured_bytes: Option<usize>) -> Self {
+        let n_bytes =
+            configured_bytes.or_else(|| memory_bytes(|path| fs::read_to_string(path).ok()));
+        n_bytes.map_or(Self::FULL, |n_bytes| Self { n_bytes })
+    }
+
+    pub(crate) fn scale(self) -> MemoryScale {
+        MemoryScale::of_budget(self.n_bytes)
+    }
+
+    /// The memory for the newest log entries.
+    pub(crate) fn tail_bytes(self) -> usize {
+        TAIL_PINNED_BYTES_MAX + self.scale().apply(TAIL_BYTES_MAX - TAIL_PINNED_BYTES_MAX)
+    }
+
+    /// The memory for the events that a leader delivers.
+    pub(crate) fn payload_bytes(self) -> usize {
+        self.scale().apply(PAYLOAD_BYTES_DEFAULT)
+    }
+
+    /// The unsettled events that a leader keeps track of.
+    pub(crate) fn tracked_events(self) -> usize {
+        self.scale().apply(TRACKED_POOL_EVENTS)
+    }
+
+    /// The memory for the store's write buffer and cache. A small store gets a larger fraction, up to three sixteenths.
+    pub(crate) fn store_bytes(self) -> usize {
+        let n_bytes = self.n_bytes.max(MEMORY_BUDGET_BYTES_MIN);
+        let small_bytes = STORE_MEMORY_BYTES_MIN.min(n_bytes / 16 * 3);
+        (n_bytes / STORE_FRACTION).clamp(small_bytes, STORE_BYTES_MAX)
+    }
+
+    /// Whether a process with this resident size is close to the budget.
+    pub(crate) const fn is_low(self, resident_bytes: usize) -> bool {
+        resident_bytes >= self.n_bytes - self.n_bytes / HEADROOM_FRACTION
+    }
+}
+
 impl StoreSizes {
-    /// The default sizes for this process. They are the smallest sizes if its memory is unknown, as on macOS.
-    pub(crate) fn of_machine() -> Self {
-        let memory_bytes = memory_bytes(|path| fs::read_to_string(path).ok());
-        Self::of_machine_with(memory_bytes.unwrap_or_default())
-    }
-
-    fn of_machine_with(memory_bytes: usize) -> Self {
-        Self::within((memory_bytes / MACHINE_FRACTION).min(DEFAULT_BYTES_MAX))
-    }
-
-    /// Divides this memory, or at least [`STORE_MEMORY_BYTES_MIN`], between the write buffer and the cache.
+    /// Divides this memory between the write buffer and the cache, which gets at least a fifth.
     pub(crate) fn within(n_bytes: usize) -> Self {
-        let n_bytes = n_bytes.max(STORE_MEMORY_BYTES_MIN);
-        let buffer_bytes_max = (n_bytes / 2).clamp(STORE_BUFFER_BYTES_MAX, LARGEST_BUFFER_BYTES);
+        let half = (n_bytes / 2).clamp(STORE_BUFFER_BYTES_MAX, LARGEST_BUFFER_BYTES);
+        let buffer_bytes_max = half.min(n_bytes - n_bytes / 5);
         Self {
             flush_bytes: buffer_bytes_max / (STORE_BUFFER_BYTES_MAX / STORE_FLUSH_BYTES),
             buffer_bytes_max,
@@ -50,14 +98,24 @@ impl StoreSizes {
     }
 }
 
+/// The resident size of this process. `None` where the system does not tell, as on macOS.
+pub(crate) fn resident_bytes() -> Option<usize> {
+    bytes_in(&fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")
+}
+
+/// The size in a line such as `MemTotal:  8388608 kB`.
+fn bytes_in(lines: &str, label: &str) -> Option<usize> {
+    let value = lines.lines().find_map(|line| line.strip_prefix(label))?;
+    let n_kib: usize = value.split_whitespace().next()?.parse().ok()?;
+    Some(n_kib.saturating_mul(1024))
+}
+
 /// The memory that this process may use: that of the machine, or the lowest limit of its control groups.
 fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
-    let meminfo = read(Path::new("/proc/meminfo"))?;
-    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let total_kib: usize = total.split_whitespace().next()?.parse().ok()?;
+    let total_bytes = bytes_in(&read(Path::new("/proc/meminfo"))?, "MemTotal:")?;
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
     let limits = groups.lines().filter_map(|line| group_limit_bytes(line, &read));
-    Some(limits.fold(total_kib.saturating_mul(1024), usize::min))
+    Some(limits.fold(total_bytes, usize::min))
 }
 
 /// The lowest limit of the control group in a line of `/proc/self/cgroup`, and of its parents. A container may see its
@@ -101,8 +159,11 @@ mod tests {
 
     #[test]
     fn store_grows_with_the_machine_within_bounds() {
-        let of_machine = |n_mib: usize| in_mib(StoreSizes::of_machine_with(n_mib * MIB));
-        assert_eq!(of_machine(0), [32, 128, 32]);
+        let of_machine = |n_mib: usize| {
+            in_mib(StoreSizes::within(MemoryBudget { n_bytes: n_mib * MIB }.store_bytes()))
+        };
+        assert_eq!(of_machine(0), [9, 38, 9]);
+        assert_eq!(of_machine(512), [19, 76, 19]);
         assert_eq!(of_machine(1_024), [32, 128, 32]);
         assert_eq!(of_machine(4_096), [64, 256, 256]);
         assert_eq!(of_machine(16_384), [128, 512, 1_536]);
