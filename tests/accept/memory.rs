@@ -8,7 +8,9 @@ use crate::harness::*;
 
 /// The value of a metric without labels.
 fn metric(node: &Node, name: &str) -> u64 {
-    line_after(&node.text("/metrics"), &format!("\ntidings_{name} ")).parse().unwrap()
+    let text = node.text("/metrics");
+    let start = format!("tidings_{name} ");
+    text.lines().find_map(|line| line.strip_prefix(&start)).unwrap().parse().unwrap()
 }
 
 fn has_problem(node: &Node, kind: &str) -> bool {
@@ -55,6 +57,7 @@ fn the_store_shrinks_after_a_service_is_removed() {
 
     node.stop();
     node.start(relaxed(test_node("ballast", node.folder.path())));
-    node.run("service rm attic --delete-state");
+    // After a start, the leader waits a while for the service's earlier instances.
+    eventually(secs(60), || node.try_run("service rm attic --delete-state"));
     wait_until(secs(60), || file_bytes() < 4 << 20);
 }

@@ -79,6 +79,8 @@ fn the_map_is_readable(browser: &mut Browser) {
 fn the_chain_is_whole(browser: &mut Browser) {
     browser.wait_for_text("by storefront");
     browser.wait_for_text("timer review");
+    // On a busy machine the search can run out of time. The page says so, and searches again.
+    browser.wait_for_text("webhook.due.v1");
     let story = json!([
         "order.place.v1",
         "order.started.v1",

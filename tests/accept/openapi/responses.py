@@ -180,6 +180,7 @@ cluster = call("showStatus")["cluster"]
 call("exportRows", cluster=cluster)
 call("exportEntries", cluster=cluster, first=1, last=1)
 call("exportEvents", cluster=cluster, topic=1, end=1, **{"from": 0})
+call("recordBackup", {})
 call("advanceTime", {"ms": 0}, 409)
 call("explainCode", code="T0122")
 # This node is no cell.
@@ -241,7 +242,8 @@ call("continueWithout", {"nodes": ["n2"]}, 404)
 wait_until(lambda: not call("showService", service="billing")["members"])
 call("forgetType", {"type": order["type"]}, service="billing")
 call("unsubscribe", service="billing", topic="orders", dry_run="true")
-call("removeService", service="billing")
+call("renameService", {"name": "invoicing"}, service="billing")
+call("removeService", service="invoicing")
 call("drainNode", {}, 202, node="n1")
 
 assert not uncalled, f"call {sorted(uncalled)} in {__file__}"

@@ -534,7 +534,8 @@ async def test_a_dead_letter_reaction_shares_its_key_with_no_handler(reaction: s
     fields[reaction]["given_up"] = {"reason": "fatal", "error": ""}
     async with leasing_to(service) as leases:
         leases.grant(Job(), **fields["earlier"])
-        await until(lambda: any(it.get("running") for it in leases.reports))
+        # A real token goes stale only after many seconds, long after its run counts as slow.
+        await until(lambda: service._consumer and service._consumer.attempts.slow_runs)
         leases.grant(Job(), offset=1, **fields["later"])
         await until(lambda: trail.count("starts") == 2)
         assert trail == ["starts", "ends", "starts"]

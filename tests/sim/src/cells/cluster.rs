@@ -355,10 +355,15 @@ impl Cluster {
             };
             env.note(|| format!("cell {}   answers {id} with {answer:?}", self.number));
             match answer {
-                Answer::Replied(json) if *json == *id => env.stats.answers += 1,
+                Answer::Replied(json) if *json == *id => {
+                    env.stats.answers += 1;
+                    if ledger.lost_tickets.contains(id) {
+                        env.stats.restored_tickets += 1;
+                    }
+                }
                 // A move asks for a ticket by its position alone, at which the restored cell has another event.
                 Answer::Unavailable if ledger.lost_tickets.contains(id) => {
-                    env.stats.expired_tickets += 1
+                    env.stats.lost_answers += 1
                 }
                 Answer::Unavailable if ledger.may_lose_answer(id, request.key(), env) => {
                     env.stats.lost_answers += 1

@@ -22,8 +22,8 @@ counts! {
     /// Answers that asks have got.
     ask_answers,
     tickets,
-    /// Tickets that have expired or become unavailable, because a restored cell had given them out.
-    expired_tickets,
+    /// Tickets that were answered although their cell was restored from a backup that lacks them.
+    restored_tickets,
     /// Requests that have lost their answers, because a restore has crossed a move of their keys.
     lost_answers,
     /// Calls that have got their reply.

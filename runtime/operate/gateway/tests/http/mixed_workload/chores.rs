@@ -6,6 +6,7 @@ use tidings_log::Disk;
 use tidings_types::cell::{Cell, CellSettings, Partitioner};
 use tidings_types::layout::cell_command::CellCommand;
 use tidings_types::layout::command::Command;
+use tidings_types::memory_scale::MemoryScale;
 use tidings_types::name::TopicName;
 use tidings_types::version::ClusterVersion;
 
@@ -71,7 +72,9 @@ async fn retire_service(cluster: &Cluster) {
     cluster.poll("/v1/services/retired", |it| it["members"] == json!([])).await;
     cluster.ok_or(404, "POST /v1/services/retired/forget", json!({"type": "b.v1"})).await;
     cluster.ok_or(404, "DELETE /v1/services/retired/topics/old", Value::Null).await;
-    delete(cluster, "/v1/services/retired").await;
+    cluster.ok_or(404, "POST /v1/services/retired/rename", json!({"name": "renamed"})).await;
+    cluster.poll("/v1/services/renamed", |it| it["name"] == "renamed").await;
+    delete(cluster, "/v1/services/renamed").await;
 }
 
 /// An event that has seen two crashes runs alone. An ordinary failure then clears it of the suspicion.
@@ -129,12 +132,13 @@ pub(super) async fn lose_archive_in_power_failure(cluster: &Cluster) {
     cluster.poll("/v1/topics/lost/events?from=0", |it| items(&it["events"]).is_empty()).await;
 }
 
-/// Proposes the commands that need a newer binary, a broker or a very large backlog to arise by themselves. The upgrade
-/// tests, the cell simulator and the ask backlog tests cover their effects; here they only must not harm existing data.
+/// Proposes the commands that only arise with a newer binary, a broker, a very large backlog or a small machine. Other
+/// tests cover their effects; here they only must not harm existing data.
 pub(super) async fn propose_deployment_commands(cluster: &Cluster) {
     let leader = cluster.leader().await;
     leader.run(Command::RaiseVersion(ClusterVersion::NEWEST)).await.unwrap();
     leader.run(Command::LoadAsks { rows: Vec::new() }).await.unwrap();
+    leader.run(Command::SetMemoryScale(MemoryScale::of_budget(512 << 20))).await.unwrap();
     let cell =
         Cell { number: 1, n_founders: 1, n_partitions: 2, partitioner: Partitioner::Murmur2 };
     let settings = CellSettings { cell, topics: [TopicName::new("shared").unwrap()].into() };
