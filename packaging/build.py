@@ -2,7 +2,7 @@
 """Builds an archive, a wheel and an npm package with the `tidings` command for this platform.
 
 It also builds the libraries for Python and TypeScript, which suit every platform. It uploads
-nothing. It needs cargo, npm, Python 3.11 with pip, and on Linux binutils.
+nothing. It needs cargo, cargo-cyclonedx, npm, Python 3.11 with pip, and on Linux binutils.
 """
 
 import argparse
@@ -23,7 +23,8 @@ from tempfile import TemporaryDirectory
 ROOT = Path(__file__).resolve().parent.parent
 MANIFEST = tomllib.loads((ROOT / "Cargo.toml").read_text())
 VERSION = MANIFEST["workspace"]["package"]["version"]
-CRATE = ["--locked", "--package=tidings-cli", "--features=brokers,kafka-tls,s3"]
+FEATURES = "--features=brokers,kafka-tls,s3"
+CRATE = ["--locked", "--package=tidings-cli", FEATURES]
 # These crates are large, and no event passes through them on its way to a user's service.
 COLD_CRATES = ["admin", "analytics", "api", "backup", "checker", "client", "devtools", "launcher"]
 COLD_CRATES += ["marketplace", "notifications", "orders", "users"]
@@ -39,6 +40,8 @@ def main() -> None:
         "--out", type=Path, default=ROOT / "target/packages", help="default: target/packages"
     )
     args = parser.parse_args()
+    if not shutil.which("cargo-cyclonedx"):
+        sys.exit("cargo-cyclonedx is missing; run `cargo install --locked cargo-cyclonedx`")
     binary, out = (args.binary or compile_binary()).resolve(), args.out.resolve()
     if (found := run(binary, "--version").strip()) != f"tidings {VERSION}":
         sys.exit(f"the binary is {found}, but the libraries have version {VERSION}")
@@ -52,6 +55,7 @@ def main() -> None:
             folder.mkdir(parents=True)
         run("strip", "-o", tree / "bin/tidings", binary)
         write_licenses(share)
+        write_bill_of_materials(share / "tidings.cdx.json")
         copy_crates(share / "rust")
         python = build_python(share / "python")
         typescript = build_typescript(share / "typescript")
@@ -99,6 +103,19 @@ def write_licenses(folder: Path) -> None:
             users.setdefault(text, []).append(name)
     sections = [f"==== {', '.join(names)}\n\n{text}\n" for text, names in users.items()]
     (folder / "NOTICES").write_text("\n".join(sections))
+
+
+def write_bill_of_materials(path: Path) -> None:
+    """Lists the binary's crates with their versions, hashes and licenses, in CycloneDX format."""
+    # The tool writes a file next to every binary in the workspace, so it runs on a copy.
+    with TemporaryDirectory() as temporary:
+        copy = Path(temporary, "tidings").resolve()
+        shutil.copytree(ROOT, copy, ignore=shutil.ignore_patterns(".*", "target", "node_modules"))
+        options = ["--quiet", "--describe=binaries", "--format=json", "--spec-version=1.5"]
+        run("cargo", "cyclonedx", FEATURES, *options, cwd=copy / "runtime/tools/cli")
+        text = (copy / "runtime/tools/cli/tidings_bin.cdx.json").read_text()
+    # The references to our own crates are absolute paths, which differ in every build.
+    path.write_text(text.replace(copy.as_uri(), "file:///tidings"))
 
 
 def files_in(folder: Path) -> list[Path]:

@@ -5,6 +5,7 @@ It fails if a step fails, if the packed binary exceeds 32 MB, or if the demo nee
 """
 
 import argparse
+import json
 import math
 import os
 import shutil
@@ -130,6 +131,10 @@ def check(packages: Path, folder: Path) -> None:
         user.shell('tar -xzf "$1" -C tools --strip-components=1', archive)
         user.run_demo()
     report("the unpacked binary", (user.folder / "tools/bin/tidings").stat().st_size / 1e6, "MB")
+    bill = json.loads((user.folder / "tools/share/tidings/tidings.cdx.json").read_text())
+    crates = {component["name"] for component in bill["components"]}
+    if missing := {"ractor", "raft", "rdkafka", "object_store"} - crates:
+        sys.exit(f"the bill of materials lacks {sorted(missing)}")
     user.shell("tidings new billing --lang rust && test -d billing/vendor")
 
 

@@ -19,6 +19,7 @@ jobs:
         if: github.ref_type == 'tag'
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - uses: ./.github/actions/tools
+      - run: cargo install --locked cargo-cyclonedx@0.5.10
       - run: packaging/build.py
       - run: packaging/check.py --rust target/packages
       - name: The image runs a node
