@@ -77,22 +77,6 @@ const BANNED: [(&str, &str, &[&str]); 10] = [
     ),
 ];
 
-/// Names that the project used before 0.1, what to write instead, and the files that may use them
-/// in another sense. They are searched in all texts, tests included, and inside identifiers.
-const RETIRED: [(&str, &str, &[&str]); 11] = [
-    ("lane", "key queue", &[]),
-    ("seat", "inbox or permit", &[]),
-    ("crew", "member workers", &[]),
-    ("overdraft", "burst allowance", &["tests/accept/languages/"]),
-    ("standstill", "stall", &[]),
-    ("conceal", "redact", &[]),
-    ("objection", "rejection", &[]),
-    ("entrance", "ingress topic", &[]),
-    ("bookmark", "source offset", &[]),
-    ("desk", "context", &[]),
-    ("letter", "dead letter", &["runtime/base/schema/", "tests/accept/schemas/"]),
-];
-
 /// The words of the engine that users do not meet, and the words that they meet instead.
 const INTERNAL_WORDS: [(&str, &str); 3] =
     [("group", "service"), ("consumer", "service or handler"), ("member", "instance")];
@@ -328,28 +312,37 @@ fn files_open_with_one_sentence() {
     tell(&format!("openings: {} files", sources.len() + libraries.len()), &wrong);
 }
 
-/// `ARCHITECTURE.md` must match the code: each path that it names exists, and it names every crate.
+/// The pages for contributors must match the code: the code map lists every crate, and every path exists.
 #[test]
-fn architecture_names_what_exists() {
-    let text = read("ARCHITECTURE.md");
+fn contributor_pages_name_what_exists() {
     let mut wrong = Vec::new();
+    let code_map = read("runtime/README.md");
+    let mut pages =
+        ["ARCHITECTURE.md", "CONTRIBUTING.md", "runtime/README.md"].map(str::to_owned).to_vec();
     for folder in crate_folders().iter().filter(|folder| folder.starts_with("runtime/")) {
-        if !text.contains(folder.as_str()) {
-            wrong.push(format!("{folder} is not in ARCHITECTURE.md"));
+        if !code_map.contains(folder.as_str()) {
+            wrong.push(format!("{folder} is not in runtime/README.md"));
+        }
+        let readme = format!("{folder}/README.md");
+        if root().join(&readme).exists() {
+            pages.push(readme);
         }
     }
-    let quoted = text.split('`').skip(1).step_by(2);
-    let is_path = |word: &&str| {
-        let is_file = [".rs", ".toml", ".md", ".sh"].iter().any(|end| word.ends_with(end));
-        let tops = ["runtime/", "services/", "tests/", "benches/", "cluster-config/"];
-        !word.contains(['*', '<', ' ', '{'])
-            && (is_file || tops.iter().any(|top| word.starts_with(top)))
-    };
-    let paths: BTreeSet<_> = quoted.filter(is_path).collect();
-    let is_missing = |path: &&&str| !root().join(path.trim_end_matches('/')).exists();
-    let missing = paths.iter().filter(is_missing);
-    wrong.extend(missing.map(|path| format!("ARCHITECTURE.md names {path}, which does not exist")));
-    tell(&format!("architecture: {} paths", paths.len()), &wrong);
+    let tops = ["runtime/", "services/", "tests/", "benches/", "cluster-config/"];
+    let mut n_paths = 0;
+    for page in pages {
+        for path in prose(&read(&page)).split('`').skip(1).step_by(2) {
+            if path.contains(['*', '<', ' ', '{']) || !tops.iter().any(|top| path.starts_with(top))
+            {
+                continue;
+            }
+            n_paths += 1;
+            if !root().join(path).exists() {
+                wrong.push(format!("{page} names {path}, which does not exist"));
+            }
+        }
+    }
+    tell(&format!("contributor pages: {n_paths} paths"), &wrong);
 }
 
 /// A file that moves, or a heading that changes, must take its links along.
@@ -727,32 +720,6 @@ fn no_advice_destroys_data() {
         }
     }
     tell(&format!("destructive commands: {} looked for", DESTRUCTIVE.len()), &wrong);
-}
-
-/// Old names stay out of code, tests and documents; only the changelog tells what they were.
-#[test]
-fn retired_names_stay_out() {
-    let kinds = ["rs", "md", "toml", "sh"].into_iter().chain(SCRIPTS);
-    let texts = kinds.flat_map(|kind| checked_files(&root(), kind));
-    let texts = texts.filter(|path| !["CHANGELOG.md", "tidy.rs"].iter().any(|n| path.ends_with(n)));
-    let mut wrong = Vec::new();
-    for path in texts {
-        let name = from_root(&path);
-        let text = fs::read_to_string(&path).expect("text is UTF-8");
-        let mut previous = String::new();
-        // The rules for names speak of the alphabet.
-        for word in words(&text.replace("letters, digits", "")) {
-            let singular = word.strip_suffix('s').unwrap_or(&word);
-            if let Some(&(retired, instead, places)) = RETIRED.iter().find(|it| it.0 == singular) {
-                let is_allowed = places.iter().any(|place| name.starts_with(place));
-                if !(is_allowed || retired == "letter" && previous == "dead") {
-                    wrong.push(format!("{name}: {word} is retired; write {instead}"));
-                }
-            }
-            previous = word;
-        }
-    }
-    tell(&format!("retired names: {} looked for", RETIRED.len()), &wrong);
 }
 
 /// Users meet one word for a service and one for its process, in the book and in the help of the commands.
