@@ -19,7 +19,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.subject }} has the problem {{ $labels.kind }}."
+          summary: "{{ $labels.subject }} has a problem: {{ $labels.kind }}."
           description: "Run `tidings status`, which names the command that solves it."
 
       - alert: TidingsProblem
@@ -27,7 +27,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.subject }} has the problem {{ $labels.kind }}."
+          summary: "{{ $labels.subject }} has a problem: {{ $labels.kind }}."
           description: "Run `tidings status`, which names the command that solves it."
 
       # Retries come and go all day, and dead letters have their own rule.
@@ -36,7 +36,7 @@ groups:
         for: 10m
         labels: {severity: info}
         annotations:
-          summary: "{{ $labels.subject }} has the problem {{ $labels.kind }}."
+          summary: "{{ $labels.subject }} has a problem: {{ $labels.kind }}."
           description: "Run `tidings status`, which names the command that solves it."
 
       # A loss does not pass, so this rule does not wait. Unlike tidings_lost_events_total, the problem outlasts a restart.
@@ -52,7 +52,7 @@ groups:
         expr: max without (instance) (tidings_dead_letters_held - min_over_time(tidings_dead_letters_held[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.service }} has given up events in the last ten minutes."
+          summary: "{{ $labels.service }} dead-lettered events in the last ten minutes."
           description: "Run `tidings dead ls {{ $labels.service }}`."
 
       # Only the node that a backup has told knows of it, and only until its restart. So Prometheus must remember.

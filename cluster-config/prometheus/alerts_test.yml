@@ -30,7 +30,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, kind: stopped, subject: mail}
             exp_annotations:
-              summary: "mail has the problem stopped."
+              summary: "mail has a problem: stopped."
               description: "Run `tidings status`, which names the command that solves it."
       - {eval_time: 3m, alertname: TidingsProblem, exp_alerts: []}
       - {eval_time: 5m, alertname: TidingsOutage, exp_alerts: []}
@@ -47,7 +47,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, kind: paused, subject: mail}
             exp_annotations:
-              summary: "mail has the problem paused."
+              summary: "mail has a problem: paused."
               description: "Run `tidings status`, which names the command that solves it."
       - {eval_time: 2m, alertname: TidingsOutage, exp_alerts: []}
 
@@ -64,7 +64,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, service: mail}
             exp_annotations:
-              summary: "mail has given up events in the last ten minutes."
+              summary: "mail dead-lettered events in the last ten minutes."
               description: "Run `tidings dead ls mail`."
       - {eval_time: 13m, alertname: TidingsNewDeadLetters, exp_alerts: []}
 
@@ -90,7 +90,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: info, kind: unhandled_type, subject: n1}
             exp_annotations:
-              summary: "n1 has the problem unhandled_type."
+              summary: "n1 has a problem: unhandled_type."
               description: "Run `tidings status`, which names the command that solves it."
 
   - name: Backups that have stopped alert also after a restart, but a cluster without backups does not.

@@ -431,8 +431,8 @@ mod tests {
         for (name, value, expected) in [
             ("BROKER__URL", "nats://a", "broker.url: [broker] and [cell] exclude each other"),
             ("BROKER__TOPICS", "users", "broker.topics: [broker] and [cell] exclude each other"),
-            ("BROKER__PARTITIONS", "24", "has no effect beside [cell]: set cell.partitions"),
-            ("BROKER__PASSWORD", "sesame", "has no effect beside [cell]: set cell.password"),
+            ("BROKER__PARTITIONS", "24", "has no effect together with [cell]: set cell.partitions"),
+            ("BROKER__PASSWORD", "sesame", "has no effect together with [cell]: set cell.password"),
             ("BROKER__CELL", "2/4", "TIDINGS_CELL__NUMBER=2 for the second cell"),
             ("CELL__NUMBER", "2/4", "cell.number: \"2/4\" is not a whole number"),
             ("CELL__NUMBER", "65", "cell.number: 65 is not within 1 to 64"),
@@ -548,12 +548,12 @@ mod tests {
         assert_eq!(load_from(&again, &[]).unwrap().config, loaded.config);
 
         for (name, value, expected) in [
-            ("TYPE_FROM", "$.type", "type_from: \"$.type\" is no place in a message"),
-            ("ID_FROM", "schema", "id_from: the name of a schema can only be the type"),
+            ("TYPE_FROM", "$.type", "type_from: \"$.type\" is not a message location"),
+            ("ID_FROM", "schema", "id_from: a schema name can only be used as the type"),
             ("KEY_FROM", "/a,/b,/c,/d,/e,/f,/g,/h,/i", "key_from: 9 fields exceed the 8"),
             ("PAYLOAD_FROM", "header:a", "payload_from: must be a JSON pointer"),
             ("FORMAT", "avro", "format: for avro, set only the url"),
-            ("WRITE", "orders", "key_from: only bridges that read have it"),
+            ("WRITE", "orders", "key_from: applies only to bridges that read"),
             ("REGISTRY__URL", "a:8081", "registry.url: must be a URL"),
             ("REGISTRY__URL", "http://me:sesame@a", "registry.url: set user and password"),
             ("REGISTRY__USER", "me", "registry.password: set either"),
@@ -708,7 +708,7 @@ mod tests {
         let id = ("TIDINGS_NODE__ID", "4");
         for (nodes, more, expected) in [
             ("n1=a:7,n2=b:7,n3=c:7", vec![id, certs], "node.id: n4 is not in cluster.nodes: n1"),
-            ("n3=a:7,n4=b:7", vec![id, certs], "cluster.nodes: 2 nodes stand no more failures"),
+            ("n3=a:7,n4=b:7", vec![id, certs], "cluster.nodes: 2 nodes tolerate no more failures"),
             ("n4=a:7", vec![id], "cluster.certs: must be set"),
             ("n3=a:6,n4=a:7,n5=a:8", vec![id, certs], "http.port: 6 is the port of n3 in"),
             ("n4=a:7", vec![id, certs, ("TIDINGS_HTTP__PORT", "7")], "http.port: 7 is the port"),

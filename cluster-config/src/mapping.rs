@@ -74,7 +74,7 @@ impl FromStr for Location {
             (_, Some(("key", rest))) => pointer(rest).map(Self::Key),
             (_, Some(("payload", rest))) => pointer(rest).map(Self::Payload),
             _ => Err(format!(
-                "{text:?} is no place in a message; write header:NAME, a JSON pointer such as /order/id, value, \
+                "{text:?} is not a message location; write header:NAME, a JSON pointer such as /order/id, value, \
                  key, key:/POINTER, payload:/POINTER or schema"
             )),
         }

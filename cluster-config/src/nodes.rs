@@ -63,7 +63,7 @@ mod tests {
             ("n1=::1:7271", "is not a node with its address"),
             ("n1=a:0", "is not a node with its address"),
             ("a=a:1", "\"a\" is not a node such as n1"),
-            ("n0=a:1", "node ids start at 1"),
+            ("n0=a:1", "node IDs start at 1"),
             ("n1=a:1,1=b:1", "n1 is listed twice"),
             ("n1=a:1,n2=a:1", "n1 and n2 have the same address a:1"),
         ] {

@@ -44,7 +44,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     }
     let span: Span = text.trim().parse().map_err(|_| {
         if text.contains('.') {
-            format!("{}; days and weeks take no fraction: write 1d 12h", expected())
+            format!("{}; days and weeks cannot be fractional: write 1d 12h", expected())
         } else {
             expected()
         }

@@ -11,7 +11,7 @@ const AMQP_PARAMETERS: [&str; 5] =
 /// Checks that no URL in a list with commas can hold a secret. The reason quotes nothing of the list.
 pub(crate) fn check_no_secret(urls: &str) -> Result<(), String> {
     if urls.contains('@') {
-        return Err("set user and password by themselves, so that they stay secret".to_owned());
+        return Err("set user and password separately, so that they stay secret".to_owned());
     }
     for url in urls.split(',').map(str::trim).filter(|url| url.contains(SECRET_MARKS)) {
         if !url.starts_with("amqp://") && !url.starts_with("amqps://") {

@@ -40,7 +40,7 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
     check(
         "node.data_dir",
         config.is_instance() || !data_dir.as_os_str().is_empty(),
-        "a path is needed".to_owned(),
+        "a path is required".to_owned(),
     );
     check(
         "node.drain_timeout",
@@ -114,8 +114,8 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
 
 fn validate_tls(http: &HttpConfig, check: &mut impl FnMut(&'static str, bool, String)) {
     let has_key = !http.tls_key.as_os_str().is_empty();
-    check("http.tls_key", has_key || !http.has_tls(), "is needed with http.tls_cert".to_owned());
-    check("http.tls_cert", http.has_tls() || !has_key, "is needed with http.tls_key".to_owned());
+    check("http.tls_key", has_key || !http.has_tls(), "is required with http.tls_cert".to_owned());
+    check("http.tls_cert", http.has_tls() || !has_key, "is required with http.tls_key".to_owned());
 }
 
 /// The rule for a process that serves HTTP. Client commands often run with a server's settings, as in its image.
@@ -158,7 +158,7 @@ pub(crate) fn validate_instance(config: &Config) -> Vec<(&'static str, String)> 
         (
             !has_value && !has_file,
             "credential",
-            "is needed with `connect`; `tidings credential create` makes one".to_owned(),
+            "is required with `connect`; create one with `tidings credential create`".to_owned(),
         ),
         (
             has_value && has_file,
@@ -201,7 +201,7 @@ pub(crate) fn validate_node(config: &Config, is_id_set: bool) -> Vec<(&'static s
     let address = config.cluster.address.as_str();
     let is_named = nodes.contains_key(&node);
     if nodes.len() > 1 && !is_id_set {
-        wrong.push(("node.id", format!("must be set, or --node, to one of {names}")));
+        wrong.push(("node.id", format!("must be set to one of {names}, here or with --node")));
     } else if !is_named && address.is_empty() {
         let reason = format!(
             "{node} is not in cluster.nodes: {names}; if it joins them, set cluster.address, too"
@@ -216,12 +216,12 @@ pub(crate) fn validate_node(config: &Config, is_id_set: bool) -> Vec<(&'static s
         let n_nodes = nodes.len();
         let fewer = nodes.len() - 1;
         let reason =
-            format!("{n_nodes} nodes stand no more failures than {fewer}: use an odd number");
+            format!("{n_nodes} nodes tolerate no more failures than {fewer}: use an odd number");
         wrong.push(("cluster.nodes", reason));
     }
     if config.cluster.certs.as_os_str().is_empty() {
         let reason =
-            "must be set with cluster.nodes; `tidings node certs create` makes certificates";
+            "must be set with cluster.nodes; create certificates with `tidings node certs create`";
         wrong.push(("cluster.certs", reason.to_owned()));
     }
     let own_address = config.cluster.own_address(node);

@@ -162,7 +162,7 @@ fn validate_bridge(bridge: &BridgeConfig, check: Check<'_>) {
     check(
         "atomic",
         is_nats_out || !bridge.atomic,
-        "only bridges that write to NATS have it".to_owned(),
+        "applies only to bridges that write to NATS".to_owned(),
     );
     if let Err(reason) = check_replicas(scheme, bridge.replicas) {
         check("replicas", false, reason);
@@ -173,7 +173,7 @@ fn validate_bridge(bridge: &BridgeConfig, check: Check<'_>) {
     check(
         "credentials_file",
         has_credentials || connection.credentials_file.as_os_str().is_empty(),
-        "only bridges to NATS have it; set user and password".to_owned(),
+        "applies only to bridges to NATS; set user and password".to_owned(),
     );
     let has_options = scheme == "kafka" || connection.options.is_empty();
     check("options", has_options, "only bridges to Kafka have options".to_owned());
@@ -245,7 +245,7 @@ fn validate_extra_headers(bridge: &BridgeConfig, check: Check<'_>) {
 fn validate_mapping(bridge: &BridgeConfig, check: Check<'_>) {
     let has_format = bridge.format != MessageFormat::Plain;
     let has_registry = !bridge.registry.url.is_empty();
-    let only_reading = "only bridges that read have it; a bridge writes each payload as it is";
+    let only_reading = "applies only to bridges that read; a bridge writes each payload as it is";
     let reads = bridge.write.is_empty();
     check("derived", reads || !bridge.derived, only_reading.to_owned());
     check("format", reads || !has_format, only_reading.to_owned());
@@ -258,7 +258,7 @@ fn validate_mapping(bridge: &BridgeConfig, check: Check<'_>) {
     ] {
         check(key, reads || locations.is_empty(), only_reading.to_owned());
         if locations.contains(&Location::SchemaName) {
-            check(key, key == "type_from", "the name of a schema can only be the type".to_owned());
+            check(key, key == "type_from", "a schema name can only be used as the type".to_owned());
             let reason = "only records with a schema have such a name; set registry.url, or format";
             check(key, has_registry || has_format, reason.to_owned());
         }
@@ -317,7 +317,7 @@ fn check_remote_name(scheme: &str, is_read: bool, name: &str) -> Result<(), &'st
     let (is_valid, expected) = match scheme {
         "kafka" => {
             let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-            (name.bytes().all(is_allowed), "a topic of Kafka")
+            (name.bytes().all(is_allowed), "a Kafka topic")
         }
         "amqp" | "amqps" => (true, "the name of a queue or an exchange"),
         _ if is_read => {

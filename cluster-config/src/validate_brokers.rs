@@ -50,7 +50,7 @@ fn ignored_settings(config: &Config, unused: &str, used: &str) -> Vec<(String, S
     for (key, value) in entries_of(config) {
         let Some((table, name)) = key.split_once('.') else { continue };
         if table == unused && default_of(&key) != Some(value.as_str()) {
-            let reason = format!("has no effect beside [{used}]: set {used}.{name} instead");
+            let reason = format!("has no effect together with [{used}]: set {used}.{name} instead");
             wrong.push((key, reason));
         }
     }

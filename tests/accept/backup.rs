@@ -224,13 +224,15 @@ fn a_restore_keeps_later_erasures_and_revocations_in_force() {
         command
     };
     let text = restore(&old.folder.join("without-export")).text();
-    let known =
-        format!("knows no erasures and revocations after {}", second["time"].as_str().unwrap());
+    let known = format!(
+        "has no record of erasures or revocations after {}",
+        second["time"].as_str().unwrap()
+    );
     for part in ["Applied 1 later erasure, and removed: events 1.", "left out: revoked.", &known] {
         assert_contains(&text, part);
     }
     let misplaced = restore(&new.data).arg("--exports").arg(new.folder.path()).error();
-    assert_contains(&misplaced, "has no export and no backup of cluster");
+    assert_contains(&misplaced, "contains no export or backup of cluster");
 
     let text = restore(&new.data).arg("--exports").arg(&exports).text();
     for part in
@@ -253,8 +255,10 @@ fn a_restore_keeps_later_erasures_and_revocations_in_force() {
         roles.each_ref().map(Option::as_deref),
         [None, None, None, Some("admin"), Some("viewer"), Some("admin")]
     );
-    let known =
-        format!("knows no erasures and revocations after {}", export["time"].as_str().unwrap());
+    let known = format!(
+        "has no record of erasures or revocations after {}",
+        export["time"].as_str().unwrap()
+    );
     assert_contains(&new.printed("status"), &known);
 }
 

@@ -1,6 +1,6 @@
 //! The official SDKs of CloudEvents and the real clients of brokers, as senders and as readers.
 //!
-//! The programs in `clients/` make the checks. `docs/reference/testing.md` says how to install their packages.
+//! The programs in `clients/` make the checks. `.ci/install-tools` installs their packages.
 
 use crate::harness::*;
 

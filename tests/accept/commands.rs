@@ -235,7 +235,7 @@ fn schema_check_tries_stored_events_and_names_the_affected_groups() {
     schema("check --handles-only", &["id"]).text();
 
     let ended = schema("check", &["id", "cents"]).exits_with(1);
-    assert_contains(&ended.stdout, "it refuses 1; in parcels@0, #/data/cents is required");
+    assert_contains(&ended.stdout, "it rejects 1; in parcels@0, #/data/cents is required");
     assert_contains(&ended.stderr, "3 breaking, 0 unknown; affected services: billing\n");
 }
 

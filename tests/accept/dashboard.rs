@@ -165,7 +165,7 @@ fn typed_text_survives_updates(browser: &mut Browser, demo: &Node) {
     let field = "(({ value, selectionStart, selectionEnd }) => [value, selectionStart, selectionEnd])(document.activeElement)";
     assert_eq!(browser.evaluate(field), json!(["user-1", 1, 3]));
     browser.press(&["Enter"]);
-    browser.wait_for_text("Found events");
+    browser.wait_for_text("Search results");
 }
 
 fn markup_stays_text(browser: &mut Browser, demo: &Node) {
@@ -197,7 +197,7 @@ fn failure_is_named_and_clears(browser: &mut Browser, demo: &Node) {
     browser.open(&demo.page("/"), WIDE);
     browser.wait_for_text("notifications is failing.");
     browser.click("button", "Retry all now");
-    browser.wait_for_text("retried now");
+    browser.wait_for_text("in notifications now.");
     demo.printed("demo fix notifications");
     // Otherwise it takes until the next attempt, which follows by itself.
     demo.printed("service retry notifications --all");

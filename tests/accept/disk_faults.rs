@@ -87,7 +87,7 @@ fn assert_node_goes_on(fault: &str, file: Option<&str>, duration: Duration) {
             let began = Instant::now();
             let response = get(path).unwrap();
             let body = String::from_utf8_lossy(&response.body);
-            let is_stall = path == READY && body.contains("no write of n1 reaches the disk");
+            let is_stall = path == READY && body.contains("writes on n1 are not reaching the disk");
             assert!(response.status == 200 || is_stall, "{path}: {body}");
             slowest = slowest.max(began.elapsed());
             sleep(millis(25));

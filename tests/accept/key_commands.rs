@@ -68,7 +68,7 @@ fn entries_are_listed(node: &Node) {
         ("--limit 2", json!(["closed", "h10"]), "--from h11"),
         ("--prefix h2 --from h28", json!(["h28", "h29"]), "next:"),
         ("--reverse --to h31 --limit 2", json!(["h30", "h29"]), "--to h29"),
-        ("--prefix x", json!([]), "no entry has such a name"),
+        ("--prefix x", json!([]), "no entry has a matching name"),
     ] {
         let line = format!("state entries trips rome nights {flags}");
         assert_eq!(column(&node.run(&line), "name"), names, "{flags}");
@@ -134,14 +134,14 @@ fn late_answers_join_the_chain(node: &Node) {
 fn a_caller_learns_that_its_ticket_has_expired(node: &Node) {
     let request =
         r#"publish hotels {"hotel":"hasty"} --type hotel.book.v1 --key hasty --reply-from hotels"#;
-    assert_contains(&node.command(request).exits_with(1).stderr, "has expired without a reply");
+    assert_contains(&node.command(request).exits_with(1).stderr, "which expired without a reply");
 }
 
 fn a_large_state_is_the_only_new_problem(node: &Node) {
     let large = node.folder.write("large.json", json!("x".repeat(130 << 10)).to_string());
     node.command("state set trips rome -").stdin(File::open(large).unwrap()).text();
     let status =
-        node.wait_for_text("status", r#"The state of the key "rome" has 130 of at most 256 KiB"#);
+        node.wait_for_text("status", r#"The state of the key "rome" uses 130 of at most 256 KiB"#);
     assert_contains(&status, "tidings state get trips rome");
     let kinds = || column(&node.status()["problems"], "kind");
     becomes(secs(30), json!(["large_state", "dead_letters"]), kinds);

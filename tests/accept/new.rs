@@ -148,7 +148,7 @@ mod slow {
             let cluster = super::follow_the_readme("rust --thin", "1 passed");
             let refusal = shell(&cluster.folder, "! target/debug/billing 2>&1");
             assert_contains(&refusal, "TIDINGS_CONNECT");
-            assert_contains(&refusal, "feature `server`");
+            assert_contains(&refusal, "`server` feature");
         }
     }
 }

@@ -159,7 +159,7 @@ fn a_wrong_key_an_interrupted_upload_and_a_missing_object_leave_the_first_backup
     let other_key = new_key(&bucket.folder, "other-key");
     for words in ["backup", "backup check", "backup restore --data unused"] {
         let error = bucket.connect(node.command(words)).arg("--key-file").arg(&other_key).error();
-        assert_contains(&error, "encrypted with another key");
+        assert_contains(&error, "encrypted with a different key");
         assert_contains(&bucket.connect(node.command(words)).error(), "--key-file");
     }
 

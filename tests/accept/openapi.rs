@@ -1,6 +1,6 @@
 //! The OpenAPI document as other tools use it: they validate it, generate clients, and check real responses.
 //!
-//! The programs in `openapi/` make the checks. `docs/reference/testing.md` says how to install their packages.
+//! The programs in `openapi/` make the checks. `.ci/install-tools` installs their packages.
 
 use std::env::var_os;
 use std::fs;

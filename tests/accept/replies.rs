@@ -33,7 +33,7 @@ fn the_command_prints_the_reply_or_says_that_the_event_is_stored() {
     node.wait_for_text("service show orders", "order.placed.v1");
     let order = r#"publish orders {"order_id":"7","cents":1} --key 7 --reply-from orders"#;
     let place = format!("{order} --type order.placed.v1");
-    assert_contains(&node.command(&place).error(), "orders has settled it without a reply");
+    assert_contains(&node.command(&place).error(), "orders settled it without a reply");
 
     node.run("service pause orders");
     let cancel = format!("{order} --type order.cancel_requested.v1 --id c-1");

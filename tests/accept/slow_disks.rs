@@ -18,7 +18,7 @@ fn slow_disks(cli: &impl Cli) -> Vec<Value> {
 
 /// The time of a sync that a problem names, in milliseconds.
 fn sync_ms(problem: &Value) -> u64 {
-    let text = line_after(problem["detail"].as_str().unwrap(), "A sync of its log takes ");
+    let text = line_after(problem["detail"].as_str().unwrap(), "Syncing its log takes ");
     text.split(' ').next().unwrap().parse().unwrap()
 }
 

@@ -107,7 +107,7 @@ fn bad_edits_are_refused(cluster: &Cluster) {
     assert_refused(cluster, "state set carts k 1e999", "T0313");
     assert_contains(
         &cluster.command("state set carts").args(["", "1"]).error(),
-        "the key has 0 bytes",
+        "the key is 0 bytes",
     );
     assert_refused(cluster, &format!("state set carts {} 1", "k".repeat(1_025)), "1 to 1024");
     assert_refused(cluster, "state set nobody k 1", "service nobody does not exist");
@@ -221,7 +221,7 @@ fn seeks_need_a_decision(cluster: &Cluster) {
     assert_prints(cluster, "state get carts .", r#"{"items":2}"#);
     assert_prints(cluster, "state get carts u1", r#"{"items":1}"#);
     cluster.printed("topic set items --age 1s");
-    cluster.wait_for_text(&format!("{reset} --dry-run"), "has removed 11 events");
+    cluster.wait_for_text(&format!("{reset} --dry-run"), "erasure removed 11 events");
 }
 
 fn removal_needs_a_decision(cluster: &Cluster) {

@@ -100,7 +100,7 @@ fn the_dashboard_names_them(browser: &mut Browser, url: &str) {
     browser.picture("forget");
     browser.click("dialog button", "Cancel");
     browser.click(".backlog a", "odd");
-    browser.wait_for_text("It waits for an instance that handles parcel.rerouted.v1 in parcels.");
+    browser.wait_for_text("Waiting for an instance that handles parcel.rerouted.v1 in parcels.");
     browser.picture("waiting-event");
     assert_eq!(browser.errors, Vec::<String>::new(), "errors on the console");
 }

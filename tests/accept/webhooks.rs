@@ -138,7 +138,11 @@ fn failures_are_shown_with_the_answer_and_without_credentials() {
     });
     let cases = [
         ("echo", echo, "404 Not Found no route for POST /***?***=***"),
-        ("moved", answering(|_| answer("307 Moved\r\nlocation: /new", "")), "follow no redirects"),
+        (
+            "moved",
+            answering(|_| answer("307 Moved\r\nlocation: /new", "")),
+            "do not follow redirects",
+        ),
         ("busy", answering(|_| answer("503 Busy\r\nretry-after: 900", "back soon")), "back soon"),
         ("silent", answering(|_| String::new()), "has not answered within 3s"),
         ("down", format!("127.0.0.1:{}", free_port()), "Connection refused"),

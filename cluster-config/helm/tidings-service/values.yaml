@@ -1,23 +1,23 @@
-# Required. The image of your program.
+# Required. Your program's image.
 image: ""
-# By default, the command of the image runs.
+# Defaults to the image's own command.
 command: []
-# The version of your program, which `tidings status` shows.
+# Your program's version, as shown by `tidings status`.
 version: unknown
 replicas: 2
 
 # As in a project file: `instance` for Rust, and `http` for Python and TypeScript.
 protocol: instance
-# The path of a readiness probe on port 8080. A program in Rust has /readyz by default.
+# The readiness probe's path on port 8080. Defaults to /readyz for Rust programs.
 ready: ""
 # With `protocol: http`: let the Python or TypeScript library serve probes and metrics on port 8081.
 libraryProbes: false
 
-# The release of the chart `tidings`. By default, it is in the namespace of this release.
+# The release of the `tidings` chart to connect to. The namespace defaults to this release's.
 nodes:
   release: tidings
   namespace: ""
-  # If the nodes use HTTPS: a secret in this namespace with their authority in ca.crt.
+  # If the nodes use HTTPS: a secret in this namespace with their CA certificate in ca.crt.
   caSecret: ""
 
 # A Service for the program's own routes on port 8080.
@@ -28,40 +28,40 @@ service:
   annotations: {}
 
 serviceMonitor:
-  # It also creates the Service. With `protocol: http`, it needs libraryProbes.
+  # Also creates the Service. With `protocol: http`, this requires libraryProbes.
   enabled: false
   interval: 30s
-  # The labels by which your Prometheus selects its ServiceMonitors.
+  # The labels that your Prometheus uses to select ServiceMonitors.
   labels: {}
 
 networkPolicy:
   enabled: false
-  # Peers of a NetworkPolicy that may reach the routes and the metrics, by default all pods of this namespace.
+  # The NetworkPolicy peers that may reach the routes and metrics. Defaults to all pods in this namespace.
   clients: [{podSelector: {}}]
 
 keda:
-  # If you name a service, KEDA 2 chooses the number of instances by its backlog.
+  # Name a service to have KEDA 2 autoscale the instances on its backlog.
   service: ""
-  # The first instance creates the service. After that, 0 is possible for a service without routes or tasks.
+  # The first instance creates the service. After that, a service without routes or tasks can scale to 0.
   replicasMin: 1
   replicasMax: 10
-  # A value above the number of workers in an instance tolerates a short queue.
+  # A value above the number of workers per instance allows a short queue.
   eventsPerInstance: 100
 
-# Set no limit on CPU: a throttled instance can miss its heartbeats.
+# Don't set a CPU limit: a throttled instance can miss its heartbeats.
 resources:
   requests: {cpu: 100m, memory: 64Mi}
 
-# The setting node.drain_timeout: how long a pod that stops waits for its handlers. Its grace period is 20 s longer.
+# Sets node.drain_timeout: how long a terminating pod waits for its handlers. Its grace period is 20 s longer.
 drainTimeoutSeconds: 10
 
 serviceAccount:
   create: false
-  # By default, the release's name if the account is created, and otherwise the namespace's default account.
+  # Defaults to the release name if `create` is true, and to the namespace's default account otherwise.
   name: ""
   # For example, a cloud identity: `{eks.amazonaws.com/role-arn: ...}`.
   annotations: {}
-  # Whether the pods get a token for the API of Kubernetes, which tidings does not use.
+  # Whether to mount a Kubernetes API token in the pods. tidings does not use it.
   automount: false
 
 # The defaults meet the restricted Pod Security Standard. To remove a field, set it to null.
@@ -76,7 +76,7 @@ securityContext:
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
 
-# These values are added to each pod, and have the form that Kubernetes gives them.
+# These values are added to each pod, and use the standard Kubernetes syntax.
 # For example, `env: [{name: TIDINGS_LOG__FORMAT, value: json}]` changes a setting.
 env: []
 envFrom: []

@@ -1,20 +1,20 @@
 # Required. No image is published, so build one with packaging/Dockerfile.
 image: ""
-# A program of your own can also be the node.
+# You can also run your own program as the node.
 command: [tidings, serve]
 
 # Before you lower this number, remove the nodes with `tidings node remove`.
 replicas: 3
-# The node that each pod runs. Ids are never reused, so a pod that has lost its volume needs a new id.
+# Each pod's node ID. IDs are never reused, so a pod that loses its volume needs a new one.
 nodeIds: [1, 2, 3, 4, 5]
-# The pods mount the certificates up to this id. A change restarts all pods, so raise it while they are healthy.
+# Pods mount the certificates for all node IDs up to this one. Changing it restarts all pods, so raise it while they are healthy.
 nodeIdMax: 6
 
-# The volume of each node. Kubernetes refuses a later change of these two values.
+# Each node's volume. Kubernetes does not let you change these two values later.
 storage: 20Gi
 storageClassName: ""
 
-# The pods need three different values of this label. For a trial on one machine, set it to "".
+# Pods must spread across three different values of this label. To try the chart on one machine, set it to "".
 spreadBy: kubernetes.io/hostname
 # The memory limit is the node's memory budget, which sizes its caches and quotas. They reach their full sizes at 2Gi.
 resources:
@@ -24,15 +24,15 @@ resources:
 certsResources:
   requests: {cpu: 10m, memory: 16Mi}
 
-# The setting node.drain_timeout: how long a pod that stops waits for its handlers. Its grace period is 20 s longer.
+# Sets node.drain_timeout: how long a terminating pod waits for its handlers. Its grace period is 20 s longer.
 drainTimeoutSeconds: 10
 
-# The cluster's id, 32 hexadecimal digits. By default, it follows from the public key of the certificate authority.
-# Set it for a restore, and before the authority gets a new key. After that, never change it.
+# The cluster ID, 32 hexadecimal digits. By default, it is derived from the certificate authority's public key.
+# Set it for a restore, and before you rotate the CA's key. After that, never change it.
 clusterId: ""
 
 tls:
-  # Turns on HTTPS. The secret has ca.crt, tls.crt and tls.key for the names RELEASE.NAMESPACE and RELEASE-http.NAMESPACE.
+  # Turns on HTTPS. The secret holds ca.crt, tls.crt and tls.key for RELEASE.NAMESPACE and RELEASE-http.NAMESPACE.
   secretName: ""
 
 backup:
@@ -44,9 +44,9 @@ backup:
   keep: 7
   # Bytes per second.
   rate: 64MiB
-  # Turns on encryption. The secret's entry `key` has the output of age-keygen. A restore uses it too.
+  # Turns on encryption. The secret's `key` entry holds the output of age-keygen. Restores use it too.
   keySecret: ""
-  # The AWS_ variables for the bucket, which a restore uses too. With a cloud identity, AWS_REGION is enough.
+  # The AWS_ variables for the bucket, also used for restores. With a cloud identity, AWS_REGION is enough.
   env: []
   envFrom: []
   podAnnotations: {}
@@ -54,32 +54,32 @@ backup:
     requests: {cpu: 100m, memory: 256Mi}
 
 restore:
-  # Fills the first pod's empty volume from this location. It needs a new clusterId. Unset it once all nodes are ready.
+  # Restores the first pod's empty volume from this location. Requires a new clusterId. Unset it once all nodes are ready.
   url: ""
-  # The backup's number, as in `tidings backup ls`. By default, the newest complete backup.
+  # The backup's number, as shown by `tidings backup ls`. Defaults to the newest complete backup.
   backup: 0
 
 serviceMonitor:
   enabled: false
-  # Required. The secret's entry `credential` has a credential with the role `viewer`.
+  # Required. The secret's `credential` entry holds a credential with the `viewer` role.
   credentialSecret: ""
   interval: 30s
-  # The labels by which your Prometheus selects its ServiceMonitors.
+  # The labels that your Prometheus uses to select ServiceMonitors.
   labels: {}
 
 networkPolicy:
-  # Admits only nodes to the cluster port, and only backups and these clients to the other ports.
+  # Restricts the cluster port to nodes, and the other ports to backups and these clients.
   enabled: false
-  # Peers of a NetworkPolicy, by default all pods of this namespace. Add your services, Prometheus and KEDA.
+  # NetworkPolicy peers. Defaults to all pods in this namespace. Add your services, Prometheus and KEDA.
   clients: [{podSelector: {}}]
 
 serviceAccount:
   create: false
-  # By default, the release's name if the account is created, and otherwise the namespace's default account.
+  # Defaults to the release name if `create` is true, and to the namespace's default account otherwise.
   name: ""
   # For example, a cloud identity: `{eks.amazonaws.com/role-arn: ...}`.
   annotations: {}
-  # Whether the pods get a token for the API of Kubernetes, which tidings does not use.
+  # Whether to mount a Kubernetes API token in the pods. tidings does not use it.
   automount: false
 
 # The defaults meet the restricted Pod Security Standard. To remove a field, set it to null.
@@ -95,7 +95,7 @@ securityContext:
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
 
-# These values are added to each pod, and have the form that Kubernetes gives them.
+# These values are added to each pod, and use the standard Kubernetes syntax.
 # For example, `env: [{name: TIDINGS_LOG__FORMAT, value: json}]` changes a setting.
 env: []
 envFrom: []

@@ -302,7 +302,7 @@ fn added_partitions_are_read_from_their_start_with_a_warning() {
             reader.assert_shows("has 2 partitions at the broker");
         } else {
             reader.assert_handled(0..10);
-            reader.assert_shows("has got more partitions");
+            reader.assert_shows("now has more partitions");
         }
     }
 }

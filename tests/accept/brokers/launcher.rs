@@ -160,7 +160,7 @@ fn cells_of_up_are_restored_and_retired() {
     cells.run("down --cell 2");
     rename(".tidings/cluster/cell-2", "lost-2");
     let told = cells.printed("backup restore two --data .tidings/cluster/cell-2");
-    assert_contains(&told, "As cell 2, it gets the later events");
+    assert_contains(&told, "As cell 2, it recovers the later events");
     assert!(!cells.command("up").exits_with(0).stderr.contains("no partitions yet"));
     becomes(PATIENCE, 1, || n_events(2));
 

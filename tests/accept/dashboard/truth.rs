@@ -162,7 +162,7 @@ fn an_event_that_an_operator_gave_up_is_never_called_handled() {
         let id = publish(demo, "users", "user.signed_up.v1", USER, &data.to_string());
         demo.command("service dead-letter notifications users@0 --reason").arg("she left").text();
         browser.open(&demo.page("/dead"), WIDE);
-        browser.wait_for_text("notifications: given up by an operator");
+        browser.wait_for_text("notifications: dead-lettered by an operator");
         demo.printed("dead discard notifications users@0");
         browser.open(&demo.page(&format!("/events/{id}")), WIDE);
         browser.wait_for_text("dead-lettered in notifications; handled by ");
@@ -217,7 +217,7 @@ fn a_topic_shows_its_types_with_their_schemas_and_consumers() {
             browser.open(&demo.page("/topics/users"), look);
             browser.wait_for_text("for analytics, notifications, users");
             let summary = field(browser, ".types summary", "textContent");
-            assert!(summary.contains("checked by the schema of"), "{summary}");
+            assert!(summary.contains("validated against the schema from"), "{summary}");
             browser.evaluate("document.querySelector('.types details').open = true");
             browser.wait_for_text("\"x-key\": \"/user_id\"");
             browser.picture(&format!("types-{size}"));

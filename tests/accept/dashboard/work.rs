@@ -34,13 +34,13 @@ fn sign_in(browser: &mut Browser, token: &str) {
 fn running_and_waiting_events_differ(browser: &mut Browser) {
     browser.wait_for_text("1 event is running, and 1 is waiting.");
     browser.wait_for("document.querySelectorAll('.workers .busy').length === 1");
-    browser.click("a", "Show the work of exporter");
+    browser.click("a", "Show work in exporter");
     let row = ".work tr";
     wait_for_one(browser, row, &["running", "exports@0", "3 of 4", "packing", "step zip", "i1"]);
-    wait_for_one(browser, row, &["waiting", "exports@1", "waits for exports@0"]);
+    wait_for_one(browser, row, &["waiting", "exports@1", "waiting for exports@0"]);
     wait_for_one(browser, row, &["dead letter", "exports@2", "the archive is broken"]);
     wait_for_one(browser, ".tabs", &["Running 1", "Waiting 1", "Failed 1"]);
-    browser.wait_for_text("1 event waits, besides 1 running.");
+    browser.wait_for_text("1 event is waiting, with 1 more running.");
     browser.picture("work");
     browser.click(".tabs button", "Waiting");
     browser.wait_for("document.querySelectorAll('.work tbody tr').length === 1");
@@ -115,7 +115,7 @@ fn a_whole_key_is_cancelled(browser: &mut Browser, admin: &Admin) {
     go_to(browser, "services/exporter");
     wait_for_one(browser, ".work tr", &["waiting", "exports@3"]);
     browser.click(".work td button", "Cancel");
-    browser.click("dialog label", "all unfinished events of the key bob");
+    browser.click("dialog label", "all unfinished events for key bob");
     browser.click("dialog button", "Cancel the events");
     browser.wait_for_text("2 events cancelled in exporter.");
     go_to(browser, "");

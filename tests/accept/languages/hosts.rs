@@ -43,7 +43,7 @@ pub(super) fn a_service_goes_on_when_its_new_secret_comes_late(language: Languag
         it.write_secret(secret);
         process = it.spawn("blue");
     } else {
-        process.wait_until(PATIENCE, || it.log("blue").contains("has another secret"));
+        process.wait_until(PATIENCE, || it.log("blue").contains("has a different secret"));
         it.write_secret(secret);
     }
     it.handle("jobs", [job("late", "succeed")]);

@@ -224,7 +224,7 @@ fn a_refused_row_and_a_removed_relay_stay_problems_until_they_are_dealt_with() {
     shop.sql(INSERT_REFUSED);
     wait_for_events(&shop.node, REFUSED, 1);
     shop.restart_node();
-    wait_for_problem(&shop.node, "shop", "has refused 1 row");
+    wait_for_problem(&shop.node, "shop", "has rejected 1 row");
     assert_contains(&problems_of(&shop.node, "shop").concat(), r#""severity":"error""#);
     shop.sql("delete from tidings.outbox_log");
     becomes(PATIENCE, Vec::new(), || problems_of(&shop.node, "shop"));

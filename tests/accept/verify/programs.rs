@@ -145,7 +145,7 @@ fn a_program_that_exits_at_its_start_fails_with_its_last_words() {
         let report = verify_in(&folder, &format!("-o json {flags}")).exits_with(1).json();
         assert_fails(
             &report,
-            &[&format!("{name} exited at its start: exit status: 3"), "no DATABASE_URL"],
+            &[&format!("{name} exited at startup: exit status: 3"), "no DATABASE_URL"],
         );
     }
 }

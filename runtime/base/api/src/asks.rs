@@ -18,19 +18,19 @@ use crate::payload::json_text;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ReplyLaterRequest {
-    /// The time after the `asked_ms` of the event at which the request expires. The cluster waits at most 90 days.
+    /// How long after the event's `asked_ms` the request expires. The cluster waits at most 90 days.
     pub within_ms: u64,
-    /// At most 8 further services that may answer. The service of the handler always may.
+    /// Up to 8 other services that may answer. The handler's own service always may.
     #[serde(default, deserialize_with = "null_as_default")]
     pub services: Vec<String>,
 }
 
-/// The reply to the request of a ticket.
+/// A reply to the request that a ticket identifies.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct TicketReplyRequest {
-    /// The `ticket` of a leased event, to which `.` and the deadline in milliseconds since 1970 may be appended.
+    /// A leased event's `ticket`, optionally followed by `.` and the deadline in milliseconds since 1970.
     pub ticket: String,
     /// Any JSON of at most 64 KiB. The default is `null`.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
@@ -76,27 +76,27 @@ impl From<&ReplyFailure> for ReplyBody {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AskRequest {
-    /// The answers have the type `tidings.answers.TYPE`. The default is the first request's type.
+    /// The answers arrive with the type `tidings.answers.TYPE`. The default is the first request's type.
     #[serde(rename = "type")]
     pub kind: Option<String>,
     /// The time after which missing answers count as timeouts. The cluster waits at most 90 days.
     pub timeout_ms: u64,
-    /// Any JSON of at most 64 KiB, which returns with the answers.
+    /// Any JSON of at most 64 KiB, returned with the answers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub context: Option<Box<RawValue>>,
     /// Instead of `context`: returns the JSON value `null` with the answers.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
     pub context_is_null: bool,
-    /// The number of events in `emit` that precede its requests; by default all of them.
+    /// How many events in `emit` precede the ask's requests. The default is all of them.
     pub n_emitted_before: Option<usize>,
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<AskedEvent>))]
     pub requests: Vec<Box<RawValue>>,
 }
 
-/// A request of an ask: a new event, which also names its topic and the service that answers. Its id derives from the
-/// handled event, and it cannot be published later.
+/// One request in an ask: a new event that also names its topic and the service that should answer. Its ID is derived
+/// from the handled event, and it cannot be scheduled for later.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AskedEvent {
@@ -108,7 +108,7 @@ pub struct AskedEvent {
     pub kind: String,
 }
 
-/// Selects a page of the answers of one event.
+/// Selects a page of one event's answers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -116,17 +116,17 @@ pub struct AnswerPageQuery {
     /// The `next` of the previous page. The default is the first page.
     #[serde(default)]
     pub from: u32,
-    /// For an event with late answers: `late.start` of its data.
+    /// For an event with late answers: `late.start` from its data.
     pub late_from: Option<u32>,
-    /// For an event with late answers: `late.end` of its data.
+    /// For an event with late answers: `late.end` from its data.
     pub late_to: Option<u32>,
 }
 
-/// Consecutive answers of one event: in the order of the requests, and late answers in the order of their arrival.
+/// A page of one event's answers, in request order. Late answers are in arrival order.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AnswerPage {
-    /// The context of the ask. Absent if it has none, and on all pages but the first.
+    /// The ask's context, on the first page only. Absent if the ask has none.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub context: Option<Box<RawValue>>,
@@ -136,29 +136,29 @@ pub struct AnswerPage {
     pub next: Option<u32>,
 }
 
-/// One request of an ask, with its outcome. An erased request has only `index` and `outcome`.
+/// One request in an ask, with its outcome. An erased request has only `index` and `outcome`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AnswerInfo {
-    /// The place of the request in its ask, from 0.
+    /// The request's zero-based position in the ask.
     pub index: u32,
     /// The service that was asked.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
-    /// The key of the request, which is empty if it has none.
+    /// The request's key, or empty if it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// The payload of the request, if it is JSON.
+    /// The request's payload, if it is JSON.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub data: Option<Box<RawValue>>,
-    /// The payload of the request in base64, unless it is JSON.
+    /// The request's payload in base64, if it is not JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_base64: Option<String>,
     pub outcome: AnswerOutcome,
-    /// The reply of the handler: any JSON value, also `null`. Absent unless the outcome is `replied`.
+    /// The handler's reply: any JSON value, including `null`. Absent unless the outcome is `replied`.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub reply: Option<Box<RawValue>>,
@@ -168,30 +168,30 @@ pub struct AnswerInfo {
 }
 
 open_enum! {
-    /// How one request of an ask has ended.
+    /// The outcome of one request in an ask.
     pub enum AnswerOutcome {
-        /// A handler has replied, and `reply` has its reply.
+        /// A handler replied, and `reply` contains the value.
         Replied = "replied",
-        /// The service has settled the request without a reply.
+        /// The service settled the request without replying.
         NoReply = "no_reply",
-        /// The service has given the request up, and `error` says why.
+        /// The service dead-lettered the request. `error` says why.
         DeadLetter = "dead_letter",
         /// The work that the request started, such as a workflow run, failed. `error` says why.
         Failed = "failed",
-        /// The handler has taken a ticket, and no handler has answered it before its deadline.
+        /// The handler took a ticket, and no handler answered it before the deadline.
         Expired = "expired",
-        /// The request was cancelled before the service had settled it.
+        /// The request was cancelled before the service settled it.
         Cancelled = "cancelled",
-        /// The cluster cannot tell the answer, for example because the service has left the topic.
+        /// The answer is unavailable, for example because the service unsubscribed from the topic.
         Unavailable = "unavailable",
-        /// The ask has ended first. The answer follows as a late one.
+        /// The ask ended first. The answer follows as a late answer.
         Timeout = "timeout",
-        /// The key of the request was erased.
+        /// The request's key was erased.
         Erased = "erased",
     }
 }
 
-/// An ask of a key that still waits for answers, in time or late.
+/// A key's ask that is still waiting for answers, whether on time or late.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
@@ -199,15 +199,15 @@ pub struct AskInfo {
     pub id: u64,
     /// The type of its first request.
     pub request_type: String,
-    /// The id of the event whose handler has asked.
+    /// The ID of the event whose handler sent the ask.
     pub caused_by: String,
-    /// The number of its requests.
+    /// The number of requests in the ask.
     pub requests: u32,
-    /// The number of the requests that have an answer.
+    /// The number of answered requests.
     pub answered: u32,
-    /// When its missing answers count as timeouts, RFC 3339.
+    /// When missing answers time out, RFC 3339.
     pub deadline: String,
-    /// Whether the event with its answers is stored. Further answers are late.
+    /// Whether the answers event is already stored. Any answers after that are late.
     pub has_ended: bool,
     /// The services that have not answered all their requests.
     pub waits_for: Vec<String>,

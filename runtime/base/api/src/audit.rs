@@ -7,17 +7,17 @@ use serde_json::Value;
 
 use crate::credentials::CredentialRole;
 
-/// A change or a backup by an operator. It is recorded twice: before it is tried, and again with its status.
+/// An operator's change or backup. It is recorded twice: before the attempt, and afterward with its status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditRecord {
-    /// The id that both records of a request share.
+    /// The ID that both records of a request share.
     pub request: String,
-    /// When the request came, RFC 3339.
+    /// When the request arrived, RFC 3339.
     pub time: String,
-    /// The name of the credential. `None` for the token of the nodes, or if the node needs no token.
+    /// The credential's name. `None` for the node token, or if the node requires no token.
     pub by: Option<String>,
     pub role: CredentialRole,
-    /// The node that got the request.
+    /// The node that received the request.
     pub node: String,
     /// The name of the route in words, such as `pause service`.
     pub action: String,

@@ -6,17 +6,17 @@ use tidings_types::filter::EventFilter;
 use crate::open_enum::open_enum;
 use crate::text::printable;
 
-/// The events of a service that the leader has read and that are not settled.
+/// A service's unsettled events that the leader has read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct BacklogInfo {
-    /// The number for autoscalers: the service's lag, read or not, without the events that more workers cannot
-    /// start. It is 0 while the service is paused, and at least 1 while some event needs a worker later.
+    /// The number to autoscale on: the service's lag, read or not, minus the events that more workers could not start.
+    /// It is 0 while the service is paused, and at least 1 while any event will need a worker later.
     pub runnable: u64,
     /// Number of these events.
     pub events: u64,
-    /// The reading limit: the leader reads no further event while this many are unsettled.
+    /// The reading limit: the leader stops reading while this many events are unsettled.
     pub events_max: u64,
     /// Whether the leader has stopped reading because of the reading limit.
     pub is_full: bool,
@@ -24,72 +24,73 @@ pub struct BacklogInfo {
     pub unread: u64,
     /// Bytes of the events that are in the leader's memory.
     pub payload_bytes: u64,
-    /// No further event starts while `payload_bytes` is at this limit.
+    /// No new event starts while `payload_bytes` is at this limit.
     pub payload_bytes_max: u64,
-    /// Workers that take events, on all nodes.
+    /// Workers that accept events, on all nodes.
     pub workers: u32,
-    /// The number of `workers` that have an event.
+    /// How many `workers` are handling an event.
     pub busy_workers: u32,
-    /// The waiting events by reason, the most events first.
+    /// Waiting events by reason, largest count first.
     pub reasons: Vec<WaitingCountInfo>,
-    /// The ten keys with the most waiting events, the most events first.
+    /// The ten keys with the most waiting events, largest count first.
     pub keys: Vec<WaitingKeyInfo>,
-    /// The ten tenants with the most events that wait for the tenant's limit, the most events first.
+    /// The ten tenants with the most events held back by their tenant limit, largest count first.
     pub tenants: Vec<WaitingTenantInfo>,
     /// The circuit breakers that are open.
     pub circuit_breakers: Vec<CircuitBreakerInfo>,
-    /// The members that fail while other members succeed, or that are removed again and again.
+    /// The nodes and instances that fail while others succeed, or that are removed repeatedly.
     pub unhealthy_members: Vec<UnhealthyMemberInfo>,
-    /// The events whose handlers run. They are part of the lag, and do not wait.
+    /// The events being handled. They count as lag, but not as waiting.
     pub running: u64,
 }
 
 open_enum! {
-    /// Why the next event of a key does not start.
+    /// Why a key's next event cannot start.
     pub enum WaitReason {
-        /// An earlier event of the key is running, or its outcome is not committed yet.
+        /// An earlier event with the same key is running, or its outcome is not committed yet.
         EarlierEvent = "earlier_event",
-        /// An operator has paused the service. Only for single events.
+        /// An operator paused the service. Only for single events.
         Paused = "paused",
-        /// No instance of the service takes events. Only for single events.
+        /// No instance of the service is accepting events. Only for single events.
         NoInstance = "no_instance",
-        /// The service emits faster than its credential may publish. Only for single events.
+        /// The service is emitting faster than its credential's publish rate allows. Only for single events.
         PublishRate = "publish_rate",
         /// The leader has not read the event, because of the reading limit. Only for single events.
         ReadingLimit = "reading_limit",
-        /// An outcome or a change of the key is not committed yet. Only for single events.
+        /// An outcome or change for the key is not committed yet. Only for single events.
         Commit = "commit",
-        /// A handler of the key is still running in an instance that is reconnecting. Only for single events.
+        /// A handler for the key is still running in an instance that is reconnecting. Only for single events.
         Claim = "claim",
-        /// All workers that can handle the event are busy. A backlog also has this reason while its service is paused.
+        /// All workers that can handle the event are busy. A backlog also reports this reason while its service is
+        /// paused.
         FreeWorker = "free_worker",
-        /// The handler takes batches, and neither the size nor the wait of the next batch is reached.
+        /// The handler takes batches, and the next batch has reached neither its size nor its wait time.
         FullBatch = "full_batch",
         /// The service has reached the limit that its author set.
         ServiceLimit = "service_limit",
-        /// The tenant of the key has reached the limit that the author set.
+        /// The key's tenant has reached the limit that the service's author set.
         TenantLimit = "tenant_limit",
-        /// The event has failed, and its back-off has not ended.
+        /// The event failed and is still backing off.
         Retry = "retry",
-        /// The event has used up its attempts, and its key is paused until an operator retries it.
+        /// The event exhausted its attempts, and its key is paused until an operator retries it.
         Operator = "operator",
-        /// The retry is due, but the circuit breaker of the event type is open.
+        /// The retry is due, but the event type's circuit breaker is open.
         CircuitBreaker = "circuit_breaker",
-        /// A version of the service has declared the event type, and no running member accepts it.
+        /// Some version of the service declared the event type, but no running node or instance accepts it.
         NoHandler = "no_handler",
-        /// The event becomes a dead letter, and the quota of dead letters is used up.
+        /// The event is to be dead-lettered, but the dead-letter quota is full.
         DeadLetterQuota = "dead_letter_quota",
-        /// The event makes the state of its key larger, and the service has reached its limit or its disk quota.
+        /// The event would grow its key's state, and the service has reached its state limit or disk quota.
         StateLimit = "state_limit",
-        /// The event is a possible poison event: a process crashed while it handled the event. It waits
-        /// for its turn among such events.
+        /// The event may be a poison event: a process crashed while handling it. It is waiting for its turn among such
+        /// events.
         PoisonEvent = "poison_event",
-        /// The event is read from the log again, or waits for free memory to be read.
+        /// The event is being reread from the log, or is waiting for memory to be read into.
         Read = "read",
     }
 }
 
-/// The reason why events wait.
+/// Why events are waiting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WaitInfo {
@@ -97,8 +98,8 @@ pub struct WaitInfo {
     /// The event type, if the reason is `circuit_breaker` or `no_handler`.
     #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
-    /// For `no_handler`, the topic or the pattern of that handler. The type of a catch-all is `*`. For the
-    /// `earlier_event` of a single event, the topic of the first event of its key.
+    /// For `no_handler`, that handler's topic or pattern. A catch-all has the type `*`. For a single event's
+    /// `earlier_event`, the topic of the first event with its key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
     /// The partition of that earlier event, unless it is 0.
@@ -107,11 +108,11 @@ pub struct WaitInfo {
     /// The offset of that earlier event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<u64>,
-    /// The reason for people: the words that follow "waits for".
+    /// The human-readable reason, phrased to follow "waits for".
     pub text: String,
 }
 
-/// The keys that wait for one reason.
+/// The keys that are waiting for the same reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WaitingCountInfo {
@@ -125,10 +126,10 @@ pub struct WaitingCountInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WaitingKeyInfo {
-    /// The start of the key, or the id of an event without a key. It can contain any character.
+    /// The start of the key, or the event ID if the event has no key. It can contain any character.
     pub key: String,
     pub events: u64,
-    /// The reason why the oldest event of the key waits.
+    /// Why the key's oldest event is waiting.
     pub waits_for: WaitInfo,
     /// The topic of that event.
     pub topic: String,
@@ -136,7 +137,7 @@ pub struct WaitingKeyInfo {
     pub offset: Option<u64>,
 }
 
-/// A tenant whose events wait for its limit.
+/// A tenant whose events are held back by its limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WaitingTenantInfo {
@@ -144,7 +145,7 @@ pub struct WaitingTenantInfo {
     pub tenant: String,
     pub keys: u64,
     pub events: u64,
-    /// Keys of the tenant that are at a worker.
+    /// The tenant's keys that are assigned to a worker.
     pub running: u32,
 }
 
@@ -154,21 +155,21 @@ pub struct WaitingTenantInfo {
 pub struct CircuitBreakerInfo {
     #[serde(rename = "type")]
     pub kind: String,
-    /// Text of the latest failure.
+    /// The latest error message.
     pub last_error: String,
     /// When it opened, RFC 3339.
     pub since: String,
 }
 
-/// A node or an instance that does not serve its service well.
+/// A node or instance that is unhealthy for this service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UnhealthyMemberInfo {
     /// The name of the node or the instance, such as `i2`.
     pub node: String,
-    /// The event types that fail there and succeed elsewhere, ten at most. It gets only probes of them.
+    /// Up to ten event types that fail there but succeed elsewhere. It receives only probe events of these types.
     pub failing: Vec<CircuitBreakerInfo>,
-    /// How often it was removed for its silence, with less than ten minutes between two removals. It is 0 before
+    /// How many times it was removed for being unresponsive, with less than ten minutes between removals. It is 0 until
     /// the third removal.
     pub removals: u32,
 }

@@ -11,7 +11,7 @@ pub struct ExportStateQuery {
     pub timeline: Option<u64>,
 }
 
-/// A range of offsets, without `end`, in the topic with this number.
+/// A range of offsets, excluding `end`, in the topic with this number.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::open_enum::open_enum;
 use crate::services::ServiceState;
 
-/// A bridge, which copies events between topics and another system: a broker, the outbox of a database, or the
-/// receiver of a webhook. Counters start at zero when a node starts.
+/// A bridge, which copies events between topics and another system: a broker, a database outbox, or a webhook receiver.
+/// Counters reset when a node starts.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
@@ -16,14 +16,14 @@ pub struct BridgeInfo {
     /// Addresses of the other system, without credentials. An outbox has the scheme `postgres`, and a webhook `http`
     /// or `https`.
     pub url: String,
-    /// Stream, topic, queue, exchange or start of subjects at a broker, or the table of an outbox. Empty for a webhook.
+    /// The broker's stream, topic, queue, exchange or subject prefix, or the outbox table. Empty for a webhook.
     pub remote: String,
     /// Topics in tidings. A broker bridge has exactly one. An outbox or a webhook may also list patterns.
     pub topics: Vec<String>,
     pub state: BridgeState,
     /// When that state began, RFC 3339.
     pub state_since: Option<String>,
-    /// The node that copied last.
+    /// The node that copied the latest event.
     pub node: Option<String>,
     /// When it copied that event, RFC 3339.
     pub last_copied_at: Option<String>,
@@ -31,29 +31,29 @@ pub struct BridgeInfo {
     pub remote_position: Option<String>,
     /// Offset of the last copied event in the topic.
     pub offset: Option<u64>,
-    /// Events to copy. `None` if the broker does not say.
+    /// Events left to copy. `None` if the broker does not report it.
     pub lag: Option<u64>,
-    /// For the bridges of a cell: the age of the oldest message that waits at the broker, in milliseconds. `None` if no
-    /// message is known to wait.
+    /// For a cell's bridges: the age of the oldest message waiting at the broker, in milliseconds. `None` if no message
+    /// is known to be waiting.
     pub lag_age_ms: Option<u64>,
     /// The rate of copied events, over about 10 s.
     pub copied_per_second: f64,
     pub copied: u64,
-    /// Copied events that may be duplicates. `None` if the broker does not say.
+    /// Copied events that may be duplicates. `None` if the broker does not report it.
     pub repeated: Option<u64>,
-    /// `in`: messages that cannot become events, which are in the topic `bridge.NAME.refused`. `out`:
-    /// dead letters.
+    /// For `in`: messages that could not be converted to events, and went to the topic `bridge.NAME.refused`. For
+    /// `out`: dead letters.
     pub refused: u64,
-    /// Why copying was last interrupted, or why the other system last refused an event.
+    /// Why copying was last interrupted, or why the other system last rejected an event.
     pub last_error: Option<String>,
     /// When that error occurred, RFC 3339.
     pub last_error_at: Option<String>,
     /// A note for operators about this bridge.
     pub note: Option<String>,
-    /// Settings of the broker or its client that can lose or repeat messages, and losses that the bridge has
-    /// noticed. Each is a sentence.
+    /// Broker or client settings that can lose or duplicate messages, and losses that the bridge detected. One sentence
+    /// each.
     pub warnings: Vec<String>,
-    /// The warning about a loss, if the bridge has noticed that loss within the last hour.
+    /// The warning about a loss that the bridge detected within the last hour, if any.
     pub recent_loss: Option<String>,
 }
 
@@ -68,7 +68,7 @@ open_enum! {
 }
 
 open_enum! {
-    /// The state of a bridge. While its service does not run, this is the state of that service.
+    /// A bridge's state. While the bridge's service is not running, this is that service's state.
     pub enum BridgeState {
         Running = "running",
         /// It has had nothing to copy yet.

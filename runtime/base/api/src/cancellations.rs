@@ -9,32 +9,32 @@ use crate::open_enum::open_enum;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CancellationRequest {
-    /// With `key`, it is optional, and limits the request to this topic.
+    /// Optional with `key`, where it limits the request to this topic.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub offset: Option<u64>,
-    /// If several events of the topic have this id, it means the newest.
+    /// If several events in the topic have this ID, selects the newest.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// It means all events with this key that are stored and not settled, and its open and queued runs.
+    /// Selects all stored, unsettled events with this key, and its open and queued runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// With `key`: cancels only the workflow run with this ID.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub run: Option<String>,
-    /// With `key`: cancels only the runs and requests whose header `workflowparent` has this token.
+    /// With `key`: cancels only the runs and requests whose `workflowparent` header contains this token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
-    /// An event that is not cancelled, such as the event of the calling handler.
+    /// An event to exclude, such as the one that the calling handler is handling.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub except: Option<EventPlace>,
-    /// Ends runs, and events with steps, without their compensation. Only the service's operators may set it.
+    /// Ends runs, and events with steps, without running their compensation. Only the service's operators may set it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub force: Option<bool>,
 }
 
-/// The place of an event in the log.
+/// An event's position in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EventPlace {
@@ -49,9 +49,9 @@ pub struct CancelledInfo {
     pub outcome: CancellationOutcome,
     /// The number of cancelled events, including the cancelling ones.
     pub cancelled: u64,
-    /// Whether an instance had one of these events. Its handler may have done a part of its work.
+    /// Whether an instance was holding one of these events. Its handler may have done part of its work.
     pub was_running: bool,
-    /// The number of the key's events and of open ask requests that go on, because they are not cancellable.
+    /// How many of the key's events and open ask requests keep running because they are not cancellable.
     pub refused: u64,
     /// How many of the `refused` requests were sent to other cells. Cancel those by their own keys.
     #[serde(default, skip_serializing_if = "is_zero_count")]
@@ -67,9 +67,9 @@ pub struct CancelledInfo {
 }
 
 open_enum! {
-    /// Whether a cancellation has come in time.
+    /// Whether a cancellation arrived in time.
     pub enum CancellationOutcome {
-        /// No further result of a handler is committed for these events.
+        /// No more handler results are committed for these events.
         Cancelled = "cancelled",
         /// A workflow run, or an event or request with steps, stays open while its handler compensates. If that handler
         /// succeeds instead, its result is committed.

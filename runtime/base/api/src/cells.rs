@@ -5,23 +5,23 @@ use serde::{Deserialize, Serialize};
 use crate::fields::{empty_as_none, null_as_default};
 use crate::open_enum::open_enum;
 
-/// The place of a cluster among the cells, and its backlogs.
+/// A cluster's position among the cells, and its backlogs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct CellInfo {
-    /// The number of the cell, from 1.
+    /// The cell's number, starting at 1.
     pub number: u16,
     pub state: CellState,
-    /// The partitions that this cell owns, from 0. They include those that it is handing over.
+    /// The zero-based partitions that this cell owns, including those that it is handing over.
     pub partitions: Vec<u16>,
     pub n_partitions: u16,
-    /// The events of the shared topics that the broker has not confirmed yet.
+    /// Events in shared topics that the broker has not confirmed yet.
     pub unsent: u64,
     /// The age of the oldest of them, in milliseconds.
     pub unsent_age_ms: Option<u64>,
-    /// The messages that wait for this cell at the broker, in its channels and in the ingress topics. A message in a channel
-    /// can have many events. `None` while the broker does not tell.
+    /// Messages waiting for this cell at the broker, in its channels and the ingress topics. A channel message can
+    /// contain many events. `None` while the broker does not report it.
     pub unread: Option<u64>,
     /// The age of the oldest of them, in milliseconds.
     pub unread_age_ms: Option<u64>,
@@ -37,65 +37,65 @@ open_enum! {
         Running = "running",
         /// It has yet to compare its settings with those of the other cells.
         Joining = "joining",
-        /// It was restored, and searches the broker for what it has sent since its backup. Its services wait.
+        /// It was restored, and is searching the broker for what it sent after its backup. Its services are waiting.
         Searching = "searching",
-        /// It was restored, and its services handle the lost events again.
+        /// It was restored, and its services are handling the lost events again.
         Recovering = "recovering",
-        /// Its link to the broker has an error, which the problems name.
+        /// Its broker connection is failing. The problems give the error.
         Failing = "failing",
-        /// An operator has paused its link, so it neither sends nor reads.
+        /// An operator paused its link, so it neither sends nor reads.
         Paused = "paused",
-        /// It has left the other cells for good, and is to be stopped.
+        /// It has permanently left the other cells, and should be stopped.
         Retired = "retired",
     }
 }
 
-/// What a restored cell has found when its handlers emitted their events again.
+/// What a restored cell found when its handlers re-emitted their events.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct RecoveryInfo {
-    /// When the recovery has ended, RFC 3339.
+    /// When the recovery ended, RFC 3339.
     pub ended_at: String,
-    /// The events that were not sent again, because the other cells have them.
+    /// Events that were not resent, because the other cells already have them.
     pub left_out: u64,
-    /// Those of them whose content has changed. The other cells have the earlier content.
+    /// How many of those had different content. The other cells keep the earlier content.
     pub changed: u64,
-    /// The events that handlers had emitted, and have not emitted again. The other cells have them.
+    /// Events that handlers emitted before the restore, but not again after it. The other cells have them.
     pub missing: u64,
 }
 
-/// The partitions to move. Give either `partitions` or `count`.
+/// The partitions to move. Pass either `partitions` or `count`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct MoveRequest {
-    /// The number of the cell that gets the partitions.
+    /// The destination cell's number.
     pub to: u16,
-    /// These partitions, whichever cells own them.
+    /// The partitions to move, whichever cells own them.
     #[serde(default, deserialize_with = "empty_as_none")]
     pub partitions: Option<Vec<u16>>,
-    /// This many partitions of the asked cell. Only a dry run takes it, and names the partitions that it has chosen, so
-    /// that a repeated request cannot move further partitions.
+    /// How many partitions to move from the cell that receives the request. Only allowed in a dry run, which returns
+    /// the chosen partitions, so that a repeated request cannot move additional ones.
     pub count: Option<u16>,
-    /// Only checks, and changes nothing.
+    /// Validates the request without changing anything.
     #[serde(default, deserialize_with = "null_as_default")]
     pub dry_run: bool,
 }
 
-/// How far the partitions of a request have come.
+/// The progress of a move request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct MovesInfo {
     pub to: u16,
     pub dry_run: bool,
-    /// All partitions of the request.
+    /// All partitions in the request.
     pub partitions: Vec<u16>,
-    /// Those of them that the cell `to` owns.
+    /// The partitions that the `to` cell already owns.
     pub arrived: Vec<u16>,
-    /// One move for each cell that still has some of them. They run one after the other, and a repeat of the request
-    /// begins the next one.
+    /// One move for each cell that still owns some of the partitions. Moves run one at a time, and repeating the
+    /// request starts the next one.
     pub moves: Vec<MoveInfo>,
 }
 
@@ -108,28 +108,28 @@ pub struct MoveInfo {
     pub to: u16,
     pub partitions: Vec<u16>,
     pub phase: MovePhase,
-    /// The bytes that were copied so far.
+    /// Bytes copied so far.
     pub copied_bytes: u64,
-    /// The estimated bytes of all that has to be copied.
+    /// Estimated total bytes to copy.
     pub estimated_bytes: Option<u64>,
-    /// Why the move does not go on at present.
+    /// What the move is currently waiting for.
     pub waits_for: Option<String>,
-    /// What the check of the move has found in its partitions, each as a sentence.
+    /// What the move's check found in its partitions, one sentence each.
     pub notes: Vec<String>,
 }
 
 open_enum! {
-    /// The step at which a move is.
+    /// The phase of a move.
     pub enum MovePhase {
         /// It has not begun.
         Planned = "planned",
-        /// The old cell copies the partitions, and still handles their events.
+        /// The old cell is copying the partitions, and still handles their events.
         Copying = "copying",
-        /// The events of the partitions wait while the new cell takes over.
+        /// The partitions' events wait while the new cell takes over.
         HandingOver = "handing_over",
-        /// The new cell has the partitions, and the old cell deletes its copy.
+        /// The new cell owns the partitions, and the old cell is deleting its copy.
         CleaningUp = "cleaning_up",
-        /// An operator has given it up.
+        /// An operator aborted it.
         Aborted = "aborted",
     }
 }
@@ -140,10 +140,11 @@ open_enum! {
 #[serde(deny_unknown_fields)]
 pub struct RetireRequest {
     pub cell: u16,
-    /// Also if it does not answer. All that only this cell has is then lost, such as its unsent events.
+    /// Retires the cell even if it does not respond. Anything stored only in that cell, such as its unsent events, is
+    /// lost.
     #[serde(default, deserialize_with = "null_as_default")]
     pub force: bool,
-    /// Only checks, and changes nothing.
+    /// Validates the request without changing anything.
     #[serde(default, deserialize_with = "null_as_default")]
     pub dry_run: bool,
 }
@@ -155,7 +156,7 @@ pub struct RetireRequest {
 pub struct RetirementInfo {
     pub cell: u16,
     pub dry_run: bool,
-    /// What ends with the cell, and which cells do not know of its end yet, each as a sentence.
+    /// What is lost with the cell, and which cells don't know about the retirement yet, one sentence each.
     pub notes: Vec<String>,
 }
 

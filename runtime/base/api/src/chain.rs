@@ -4,12 +4,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::events::{ServiceDeliveryInfo, is_zero};
 
-/// The chain of an event, or the chains of the events with one key.
+/// An event's chain, or the chains of all events with one key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChainInfo {
-    /// The events of the chain, at most 100. Each event is followed by its consequences, and is otherwise in the order
-    /// of the log.
+    /// Up to 100 events in the chain. Each event is followed by the events that it caused. Otherwise they are in log
+    /// order.
     pub events: Vec<ChainEventInfo>,
     /// One sentence for each reason why events may be missing. Empty if the chain is complete.
     pub gaps: Vec<String>,
@@ -20,7 +20,7 @@ pub struct ChainInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChainEventInfo {
     pub topic: String,
-    /// The partition of the event, which is 0 unless another broker stores the topic.
+    /// The event's partition, which is 0 unless another broker stores the topic.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub partition: u32,
     pub offset: u64,
@@ -32,53 +32,53 @@ pub struct ChainEventInfo {
     pub key: Option<String>,
     /// When the log stored the event, RFC 3339.
     pub stored_at: String,
-    /// The credential, or else the program, that has published the event over HTTP.
+    /// The credential that published the event over HTTP, or else the program.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub published_by: Option<String>,
-    /// The name of the timer, if the event is a timer that has fired.
+    /// The timer's name, if the event is a fired timer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timer: Option<String>,
-    /// The timers that handlers of the event have set, and that have not fired yet.
+    /// Timers that the event's handlers set and that have not fired yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pending_timers: Vec<PendingTimerInfo>,
-    /// Present if the publisher of the event waits for the answer of a service.
+    /// Present if the event's publisher waits for a service to reply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<ChainRequestInfo>,
-    /// Present if the event stands for the answers of an ask. Its cause is the event whose handler has asked.
+    /// Present if the event delivers an ask's answers. Its cause is the event whose handler sent the ask.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answers: Option<ChainAnswersInfo>,
-    /// The cause, if the chain has the event whose handler emitted this event, or set this timer.
+    /// The event whose handler emitted this event or set this timer, if the chain includes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<CauseInfo>,
-    /// The state of the event in each service that subscribes to the topic. Their `emitted` is empty.
+    /// The event's state in each service that subscribes to the topic. `emitted` is always empty here.
     pub services: Vec<ServiceDeliveryInfo>,
 }
 
-/// The request that an event of a chain is.
+/// Details of a chain event that is a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChainRequestInfo {
     /// The service that is asked.
     pub service: String,
-    /// Set while the request waits for a reply to its ticket: when that ticket expires, RFC 3339.
+    /// When the request's ticket expires, RFC 3339. Set only while the request is waiting for a reply to that ticket.
     pub ticket_expires_at: Option<String>,
 }
 
-/// The answers for which an event of a chain stands.
+/// The answers that a chain event delivers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChainAnswersInfo {
-    /// The type of the first request of the ask.
+    /// The type of the ask's first request.
     pub request_type: String,
-    /// The number of its requests.
+    /// The number of requests in the ask.
     pub requests: u32,
-    /// Whether its deadline has ended the ask.
+    /// Whether the ask ended by reaching its deadline.
     pub timed_out: bool,
-    /// The number of answers in the event, if they have come after the deadline. Otherwise 0.
+    /// The number of answers in the event, if they arrived after the deadline. Otherwise 0.
     pub late: u32,
 }
 
-/// A timer with which a chain will continue.
+/// A pending timer that will continue a chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PendingTimerInfo {
@@ -92,7 +92,7 @@ pub struct PendingTimerInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CauseInfo {
-    /// The index of the cause in the events of the chain. It is smaller than the index of the event.
+    /// The cause's index in the chain's events. It is always lower than this event's index.
     pub index: usize,
     /// The service whose handler emitted the event, or set the timer.
     pub service: String,

@@ -13,7 +13,7 @@ use crate::runs::RunCounts;
 use crate::services::ServiceInfo;
 use crate::topics::TopicInfo;
 
-/// Everything that changes while a cluster works, as one node sees it.
+/// The cluster's live state, as one node sees it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OverviewInfo {
@@ -26,12 +26,12 @@ pub struct OverviewInfo {
     pub services: Vec<ServiceInfo>,
     pub bridges: Vec<BridgeInfo>,
     pub instances: Vec<InstanceInfo>,
-    /// The cell that the cluster is, if it shares topics with other clusters.
+    /// The cluster's cell details, if it shares topics with other clusters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cell: Option<CellInfo>,
 }
 
-/// A node of the cluster, as it described itself last.
+/// A cluster node's last self-reported status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeInfo {
@@ -42,10 +42,10 @@ pub struct NodeInfo {
     pub role: NodeRole,
     /// Where it listens for other nodes: `host:port`. Empty for a lone node.
     pub address: String,
-    /// Where it listens for service instances: `host:port`. `None` if it admits none.
+    /// Where it listens for service instances: `host:port`. `None` if it accepts none.
     pub instances_address: Option<String>,
     pub member: Membership,
-    /// The progress of a drain, if the node hands over its work.
+    /// Drain progress, if the node is handing over its work.
     pub drain: Option<DrainState>,
     /// Raft term.
     pub term: u64,
@@ -53,24 +53,24 @@ pub struct NodeInfo {
     pub elections_won: u64,
     /// Version of tidings.
     pub version: String,
-    /// The cluster version that it has applied; 0 if it has never answered.
+    /// The cluster version that it has applied, or 0 if it has never responded.
     pub cluster_version: u16,
-    /// The highest cluster version that its program and its setting `cluster.version_max` allow.
+    /// The highest cluster version that its binary and its `cluster.version_max` setting allow.
     pub cluster_version_max: u16,
     pub uptime_ms: u64,
     /// Index of the last log entry that it has applied.
     pub applied_index: u64,
     /// Log entries that other nodes have applied and this node has not.
     pub entries_behind: u64,
-    /// The round-trip time to the node that was asked; `None` for that node itself.
+    /// The round-trip time to the responding node. `None` for that node itself.
     pub round_trip_us: Option<u64>,
     /// Bytes that were sent to the node and are not confirmed yet.
     pub bytes_in_flight: u64,
     /// Why there is no link to it, or why the last link ended.
     pub link_error: Option<String>,
-    /// Why it has halted for good, if it could tell the node that was asked.
+    /// Why it halted permanently, if it was able to tell the responding node.
     pub halt_reason: Option<String>,
-    /// The time within which 99 % of the recent writes of the log were synced.
+    /// The p99 fsync latency of recent log writes.
     pub fsync_p99_us: Option<u64>,
     /// Size of the log on disk.
     pub log_bytes: u64,
@@ -78,49 +78,49 @@ pub struct NodeInfo {
     pub disk_space: DiskSpaceState,
     /// Whether publishing and delivery continue if it stops now.
     pub safe_to_stop: bool,
-    /// The reason why the node is safe to stop, or why it is not.
+    /// Why the node is or is not safe to stop.
     pub safe_to_stop_reason: String,
     /// Whether it runs under `tidings up`, so that `tidings chaos revive` can start it.
     pub can_revive: bool,
-    /// The problems of the node while it runs. The problems of the cluster include these.
+    /// The node's problems while it is running. They also appear among the cluster's problems.
     pub problems: Vec<ProblemInfo>,
 }
 
 open_enum! {
-    /// Whether a node answers the node that was asked.
+    /// Whether a node is reachable from the responding node.
     pub enum NodeState {
         Up = "up",
         /// There is no link to it.
         Unreachable = "unreachable",
-        /// It has a link, but does not answer.
+        /// It is connected, but does not respond.
         NotResponding = "not_responding",
     }
 }
 
 open_enum! {
-    /// The role of a node in Raft. It is empty if the node has never answered.
+    /// A node's Raft role. Empty if the node has never responded.
     pub enum NodeRole {
         Leader = "leader",
         Follower = "follower",
         Candidate = "candidate",
-        /// It has found corruption, and neither votes nor replies.
+        /// It detected corruption, and neither votes nor responds.
         Halted = "halted",
     }
 }
 
 open_enum! {
-    /// The way in which a node belongs to its cluster.
+    /// How a node belongs to its cluster.
     pub enum Membership {
         Voter = "voter",
         /// It receives the log and does not vote.
         Learner = "learner",
-        /// It is no member yet.
+        /// It is not part of the cluster yet.
         Joining = "joining",
     }
 }
 
 open_enum! {
-    /// How far a node has handed over its work.
+    /// A node's progress in handing over its work.
     pub enum DrainState {
         Draining = "draining",
         Drained = "drained",
@@ -128,7 +128,7 @@ open_enum! {
 }
 
 open_enum! {
-    /// The effect of the free disk space of a node. It is empty if the node has never answered.
+    /// How a node's free disk space affects it. Empty if the node has never responded.
     pub enum DiskSpaceState {
         Ok = "ok",
         PublishPaused = "publish_paused",
@@ -174,21 +174,21 @@ pub struct ProblemInfo {
     /// The problem in a few words, such as `notifications is failing`.
     pub title: String,
     pub detail: String,
-    /// Text of the last error.
+    /// The latest error message.
     pub error: Option<String>,
     /// When the problem began, RFC 3339.
     pub since: Option<String>,
     /// The service's name without a broadcast suffix: `users` for `users.n1`.
     pub base_service: Option<String>,
-    /// The service for which the command is.
+    /// The service that the command applies to.
     pub service: Option<String>,
     pub node: Option<String>,
-    /// A command that helps. It neither deletes data nor delivers settled events again.
+    /// A suggested command. It never deletes data or redelivers settled events.
     pub command: String,
 }
 
 open_enum! {
-    /// The kind of a problem, for programs. `docs/reference/http.md` explains each kind.
+    /// The machine-readable kind of a problem. `docs/reference/http.md` explains each kind.
     pub enum ProblemKind {
         Unavailable = "unavailable",
         NodeDown = "node_down",
@@ -290,7 +290,7 @@ open_enum! {
     }
 }
 
-/// Something that happened and that an operator may want to know later.
+/// A past occurrence that an operator may want to review.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct IncidentInfo {
@@ -322,12 +322,12 @@ open_enum! {
         EventsMissed = "events_missed",
         BackupNotAudited = "backup_not_audited",
         StepsUnreached = "steps_unreached",
-        /// An operator has changed something, as the audit topic records.
+        /// An operator made a change, which the audit topic records.
         Change = "change",
     }
 }
 
-/// The last hour, as this node has seen it. The newest value comes last.
+/// The last hour as this node saw it, oldest value first.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HistoryInfo {
@@ -362,28 +362,28 @@ pub struct StatusInfo {
     pub version: String,
     pub node: String,
     pub cluster: String,
-    /// The version of the formats and messages in use. It rises when all nodes agree to a higher one.
+    /// The version of the formats and messages in use. It increases when all nodes agree on a higher one.
     pub cluster_version: u16,
-    /// The cell that the cluster is, if it shares topics with other clusters.
+    /// The cluster's cell details, if it shares topics with other clusters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cell: Option<CellInfo>,
-    /// The origin of the cluster, if it comes from a restore or a recovery.
+    /// The cluster's origin, if it was created by a restore or recovery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<RestoredInfo>,
-    /// Number of starts with this data directory.
+    /// How many times the node has started with this data directory.
     pub incarnation: u64,
     /// The readiness checks.
     pub checks: Vec<CheckInfo>,
     /// The problems of the whole cluster, most severe first.
     pub problems: Vec<ProblemInfo>,
     pub role: NodeRole,
-    /// The node that leads, as far as this node knows.
+    /// The current leader, as far as this node knows.
     pub leader: Option<String>,
     /// All nodes of the cluster, including this node.
     pub nodes: Vec<NodeInfo>,
     /// The open service instances.
     pub instances: Vec<InstanceInfo>,
-    /// A name for a new node. The names of removed nodes are never used again.
+    /// A name for a new node. Removed nodes' names are never reused.
     pub next_node: String,
     /// Raft term.
     pub term: u64,
@@ -405,17 +405,16 @@ pub struct StatusInfo {
     pub runs: Option<RunCounts>,
 }
 
-/// The lost cluster from which a cluster comes, and how far its erasures and revocations were applied.
+/// The lost cluster that this cluster was restored from, and how far its erasures and revocations were applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RestoredInfo {
-    /// The id of the lost cluster.
+    /// The lost cluster's ID.
     pub from_cluster: String,
-    /// The time until which the erasures of the lost cluster are known, RFC 3339. Data that the lost cluster has erased
-    /// after this time may be back.
+    /// The lost cluster's erasures are known up to this time, RFC 3339. Data that it erased later may be back.
     pub erasures_known_until: String,
-    /// The time until which the revocations of the lost cluster are known, RFC 3339. Secrets and permissions that the
-    /// lost cluster has withdrawn after this time may be valid again.
+    /// The lost cluster's revocations are known up to this time, RFC 3339. Secrets and permissions that it revoked
+    /// later may be valid again.
     pub revocations_known_until: String,
 }
 
@@ -425,15 +424,14 @@ pub struct RestoredInfo {
 pub struct CheckInfo {
     pub check: String,
     pub ok: bool,
-    /// The checked part works only partly: a bridge cannot reach its broker.
+    /// Whether the checked component is only partly working: a bridge cannot reach its broker.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_degraded: bool,
     /// Why it fails, or the current value.
     pub detail: String,
 }
 
-/// The query of the readiness probe. With any value of `verbose`, the readiness probe responds with a
-/// [`ReadinessInfo`].
+/// The readiness probe's query. If `verbose` is set to any value, the probe responds with a [`ReadinessInfo`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ReadyQuery {
@@ -456,7 +454,7 @@ pub struct NodeRemoval {
     pub nodes: Vec<String>,
     /// The node that takes over a vote.
     pub successor: Option<String>,
-    /// Only checks, and changes nothing.
+    /// Validates the request without changing anything.
     #[serde(default, deserialize_with = "null_as_default")]
     pub dry_run: bool,
 }
@@ -469,7 +467,7 @@ pub struct LostNodes {
     pub nodes: Vec<String>,
 }
 
-/// The nodes that a command has affected.
+/// The nodes that a command affected.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeChangeInfo {
@@ -478,12 +476,12 @@ pub struct NodeChangeInfo {
 }
 
 open_enum! {
-    /// The action that a command has carried out on nodes.
+    /// What a command did to the nodes.
     pub enum NodeAction {
-        /// They have begun to hand over their work.
+        /// They started handing over their work.
         Draining = "draining",
         Removed = "removed",
-        /// A dry run has found that they can be removed.
+        /// A dry run found that they can be removed.
         Checked = "checked",
         /// They no longer wait for lost nodes.
         Continued = "continued",

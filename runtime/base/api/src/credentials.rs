@@ -20,11 +20,11 @@ pub struct CredentialInfo {
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schema(value_type = NewPermissions))]
     pub permissions: PermissionsInfo,
-    /// When its newest secret was made, RFC 3339.
+    /// When its latest secret was issued, RFC 3339.
     pub issued_at: String,
-    /// From when on it is refused, RFC 3339. `None` if it does not expire.
+    /// When it expires, RFC 3339. `None` if it never expires.
     pub expires_at: Option<String>,
-    /// Until when the secret from before the last rotation is valid, RFC 3339. `None` if it is not valid.
+    /// When the secret replaced by the last rotation expires, RFC 3339. `None` if that secret is not valid.
     pub old_secret_expires_at: Option<String>,
     /// The number of open instances that use it, including lost instances.
     pub instances: u64,
@@ -69,9 +69,9 @@ impl From<Role> for CredentialRole {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CallerInfo {
-    /// The name of its credential. `None` for the token of the nodes, or if the node needs no token.
+    /// The credential's name. `None` for the node token, or if the node requires no token.
     pub name: Option<String>,
-    /// From when on its credential is refused, RFC 3339. `None` if it does not expire.
+    /// When the credential expires, RFC 3339. `None` if it never expires.
     pub expires_at: Option<String>,
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schema(value_type = NewPermissions))]
@@ -102,7 +102,8 @@ impl fmt::Debug for IssuedCredential {
 pub struct NewCredential {
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub name: CredentialName,
-    /// The services, each with the topics that it may read. A topic is a name, or a prefix that ends in `*`.
+    /// The services that it may run, each with the topics that it may read. A topic is a name, or a prefix that ends in
+    /// `*`.
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, Vec<String>>))]
     pub consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
@@ -114,11 +115,10 @@ pub struct NewCredential {
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub own: BTreeSet<TopicPattern>,
-    /// The events per second that it may publish and emit in the whole cluster. `None` is no limit.
+    /// How many events per second it may publish and emit across the cluster. `None` means unlimited.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, minimum = 1, maximum = 4294967295_u32))]
     pub publish_rate: Option<NonZeroU32>,
-    /// The role of the credential: `service`, `metrics`, `viewer`, `reader`, `team` or `admin`. The default is
-    /// `service`.
+    /// The credential's role: `service`, `metrics`, `viewer`, `reader`, `team` or `admin`. The default is `service`.
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = String, examples("viewer")))]
     pub role: Role,
@@ -127,13 +127,14 @@ pub struct NewCredential {
     pub expires_in_ms: Option<NonZeroU64>,
 }
 
-/// The permissions that replace those of a credential. `consume` and `publish` are required, so that a request cannot
-/// withdraw permissions by omission.
+/// A credential's replacement permissions. `consume` and `publish` are required, so that a request cannot revoke
+/// permissions by omitting them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NewPermissions {
-    /// The services, each with the topics that it may read. A topic is a name, or a prefix that ends in `*`.
+    /// The services that it may run, each with the topics that it may read. A topic is a name, or a prefix that ends in
+    /// `*`.
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, Vec<String>>))]
     pub consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
     /// The topics to which it may publish or emit.
@@ -143,17 +144,16 @@ pub struct NewPermissions {
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub own: BTreeSet<TopicPattern>,
-    /// The events per second that it may publish and emit in the whole cluster. `None` is no limit.
+    /// How many events per second it may publish and emit across the cluster. `None` means unlimited.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, minimum = 1, maximum = 4294967295_u32))]
     pub publish_rate: Option<NonZeroU32>,
-    /// The role of the credential: `service`, `metrics`, `viewer`, `reader`, `team` or `admin`. The default is
-    /// `service`.
+    /// The credential's role: `service`, `metrics`, `viewer`, `reader`, `team` or `admin`. The default is `service`.
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = String, examples("viewer")))]
     pub role: Role,
 }
 
-/// The terms on which a secret is replaced.
+/// Options for rotating a secret.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -162,7 +162,7 @@ pub struct RotateRequest {
     pub keep_old_ms: u64,
 }
 
-/// The new expiry of a credential.
+/// A credential's new expiry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]

@@ -18,9 +18,9 @@ pub struct DeadLetterInfo {
     pub service: String,
     pub topic: String,
     pub reason: DeadLetterReason,
-    /// Text of the last error.
+    /// The latest error message.
     pub message: String,
-    /// The stack trace of the last attempt, if it had one.
+    /// The last attempt's stack trace, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trace: Option<String>,
     /// Number of failed attempts.
@@ -29,7 +29,7 @@ pub struct DeadLetterInfo {
     pub dead_at: String,
     /// The event, with the payload that a redrive delivers.
     pub event: EventInfo,
-    /// The event as published, if an operator has edited the payload.
+    /// The event as published, if an operator edited the payload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub original: Option<EventInfo>,
     /// Attempts that this process remembers, oldest first; empty in lists.
@@ -67,10 +67,10 @@ pub struct DeadLetterList {
     pub dead_letters: Vec<DeadLetterInfo>,
     /// Number of matching dead letters after this page, as far as they were counted.
     pub more: usize,
-    /// Not all dead letters were read, so there may be more matches than `more`.
+    /// Whether some dead letters were not read, so that there may be more matches than `more`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_uncounted: bool,
-    /// In a list of one service that may have another page: the `after` of that page, as `TOPIC@OFFSET`.
+    /// When listing one service: the `after` value for the next page, as `TOPIC@OFFSET`, if there may be one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
 }
@@ -81,7 +81,7 @@ pub struct DeadLetterList {
 pub struct DiscardInfo {
     /// Number of dead letters.
     pub discarded: u32,
-    /// Only counted; nothing was changed.
+    /// Whether this was a dry run, which changed nothing.
     pub dry_run: bool,
     /// Set if the work is not complete: repeat the request with this `cursor`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -94,7 +94,7 @@ pub struct DiscardInfo {
 pub struct RedriveInfo {
     /// Number of dead letters.
     pub redriven: u32,
-    /// Only counted; nothing was changed.
+    /// Whether this was a dry run, which changed nothing.
     pub dry_run: bool,
     /// Set if the work is not complete: repeat the request with this `cursor`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -114,18 +114,17 @@ pub struct DeadLetterQuery {
     pub reason: Option<DeadLetterReason>,
     /// Text that the message must contain.
     pub error: Option<String>,
-    /// The earliest time at which it became a dead letter: an RFC 3339 time, or an age such as `10m`.
+    /// Only events dead-lettered at or after this time: RFC 3339, or an age such as `10m`.
     pub since: Option<String>,
-    /// The time before which it became a dead letter: an RFC 3339 time, or an age such as `10m`.
+    /// Only events dead-lettered before this time: RFC 3339, or an age such as `10m`.
     pub until: Option<String>,
-    /// Continues the list of one service after this dead letter: `TOPIC@OFFSET`.
+    /// Continues one service's list after this dead letter: `TOPIC@OFFSET`.
     pub after: Option<String>,
-    /// The most dead letters on the page: from 1 to 1,000, which is the default. A number outside the range counts as
-    /// the nearest bound.
+    /// The page size, from 1 to 1,000. The default is 1,000, and values outside the range are clamped.
     pub limit: Option<usize>,
 }
 
-/// The conditions that each selected dead letter meets.
+/// The conditions that a dead letter must meet to be selected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -136,9 +135,9 @@ pub struct DeadLetterConditions {
     pub reason: Option<DeadLetterReason>,
     /// Text that the message must contain.
     pub error: Option<String>,
-    /// The earliest time at which it became a dead letter: an RFC 3339 time, or an age such as `10m`.
+    /// Only events dead-lettered at or after this time: RFC 3339, or an age such as `10m`.
     pub since: Option<String>,
-    /// The time before which it became a dead letter: an RFC 3339 time, or an age such as `10m`.
+    /// Only events dead-lettered before this time: RFC 3339, or an age such as `10m`.
     pub until: Option<String>,
 }
 
@@ -153,17 +152,17 @@ pub struct SelectionRequest {
     pub all: bool,
     #[serde(rename = "where")]
     pub conditions: Option<DeadLetterConditions>,
-    /// Only checks, and changes nothing.
+    /// Validates the request without changing anything.
     #[serde(default, deserialize_with = "null_as_default")]
     pub dry_run: bool,
     /// The `cursor` of the previous response.
     pub cursor: Option<String>,
-    /// The most dead letters for this request.
+    /// The maximum number of dead letters that this request processes.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
     pub limit: Option<NonZeroU32>,
 }
 
-/// The replacement payload of a dead letter: any JSON, or any bytes.
+/// A dead letter's replacement payload: any JSON, or any bytes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -180,7 +179,7 @@ pub struct NewPayload {
     pub steps: Option<StepsChoice>,
 }
 
-/// An event that an operator gives up.
+/// An event that an operator wants to dead-letter.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]

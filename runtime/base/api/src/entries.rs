@@ -9,7 +9,7 @@ use tidings_types::layout::row::MapTotals;
 
 use crate::fields::{empty_as_none, null_as_default, present};
 
-/// The changes of one map of the key.
+/// Changes to one of the key's maps.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -17,61 +17,61 @@ pub struct MapChangeRequest {
     /// Whether the map is emptied first.
     #[serde(default, deserialize_with = "null_as_default")]
     pub clear: bool,
-    /// The version of the type of the new values. The default is 1.
+    /// The new values' type version. The default is 1.
     pub version: Option<u32>,
-    /// The new values by name. Each is any JSON of at most 256 KiB, also `null`.
+    /// The new values by name. Each is any JSON of at most 256 KiB, including `null`.
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, serde_json::Value>))]
     pub set: BTreeMap<String, Box<RawValue>>,
     /// The entries to set to the JSON value `null`, for clients that omit nulls from `set`.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     pub set_null: Vec<String>,
-    /// The names of the entries that are removed. None of them may be in `set` or `set_null`.
+    /// The names of the entries to remove. None of them may be in `set` or `set_null`.
     #[serde(default, deserialize_with = "null_as_default")]
     pub remove: Vec<String>,
 }
 
-/// Selects entries in one map of a key: by `names`, or else by a range. Names sort by their UTF-8 bytes.
+/// Selects entries in one of a key's maps, by `names` or else by range. Names sort by their UTF-8 bytes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct EntriesRequest {
     pub key: String,
     pub map: String,
-    /// At most 1,000 names. The page has the entries that exist, in this order. An empty list counts as absent.
+    /// Up to 1,000 names. The page returns the entries that exist, in this order. An empty list counts as absent.
     #[serde(default, deserialize_with = "empty_as_none")]
     pub names: Option<Vec<String>>,
-    /// The smallest name.
+    /// The start of the range, inclusive.
     pub from: Option<String>,
-    /// The first name after the range.
+    /// The end of the range, exclusive.
     pub to: Option<String>,
-    /// Only names that start with this text.
+    /// Only names with this prefix.
     pub prefix: Option<String>,
-    /// Whether the page begins with the largest name.
+    /// Whether to return names in descending order.
     #[serde(default, deserialize_with = "null_as_default")]
     pub reverse: bool,
-    /// The most entries of a range. The default is 100.
+    /// The maximum number of entries to return from a range. The default is 100.
     #[cfg_attr(feature = "openapi", schema(maximum = 1000))]
     pub limit: Option<usize>,
-    /// For a handler: the `revision` that came with its event. 409 if the entries have changed since.
+    /// For a handler: the `revision` that came with its event. Returns 409 if the entries have changed since.
     pub revision: Option<String>,
-    /// With `revision`: the number of acks with `maps` or `delete_state` that the client has made for this key since.
-    /// The page has the changes of any first few of them, so the client lays all of them over it.
+    /// With `revision`: how many acks with `maps` or `delete_state` the client has made for this key since that
+    /// revision. The page may reflect any prefix of those acks, so the client applies all of them on top of it.
     #[serde(default, deserialize_with = "null_as_default")]
     pub changes: u32,
-    /// Whether the response also has the state of the key, from the same moment as the entries.
+    /// Whether to also return the key's state, from the same snapshot as the entries.
     #[serde(default, deserialize_with = "null_as_default")]
     pub with_state: bool,
 }
 
-/// A page of entries, all from one moment.
+/// A page of entries, all from one snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EntryPage {
     pub entries: Vec<EntryInfo>,
-    /// Whether the selection goes on after the last entry.
+    /// Whether more entries match after the last one.
     pub more: bool,
-    /// The number of all entries in the map.
+    /// The total number of entries in the map.
     pub count: u64,
     /// `None` if the key has no entries.
     pub revision: Option<String>,
@@ -93,7 +93,7 @@ pub struct EntryInfo {
     pub value: Option<Box<RawValue>>,
 }
 
-/// The state of a key, with the version of its type.
+/// A key's state and its type version.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StateValueInfo {
@@ -104,12 +104,12 @@ pub struct StateValueInfo {
     pub value: Option<Box<RawValue>>,
 }
 
-/// A map of a key that has entries.
+/// One of a key's non-empty maps.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MapInfo {
     pub name: String,
-    /// The number of its entries.
+    /// The number of entries.
     pub entries: u64,
     /// The size of these entries.
     pub bytes: u64,

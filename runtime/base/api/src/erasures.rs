@@ -14,31 +14,30 @@ pub struct EraseRequest {
     /// The keys to erase, 1 to 1,000.
     pub keys: Vec<String>,
     /// The topics whose events, scheduled events, dead letters and replies are erased: names, or patterns such as
-    /// `orders.*`. The default is the topics that the services read.
-    /// An empty list is refused.
+    /// `orders.*`. The default is the topics that the services read. An empty list is rejected.
     pub topics: Option<Vec<String>>,
-    /// The services whose state and timers are erased, also as patterns. The default is the services that read the topics.
-    /// An empty list is refused.
+    /// The services whose state and timers are erased: names or patterns. The default is the services that read the
+    /// topics. An empty list is rejected.
     pub services: Option<Vec<String>>,
-    /// Also erases events that a service has not handled yet. Otherwise such events refuse the erasure.
+    /// Also erases events that a service has not handled yet. Otherwise the erasure is rejected if there are any.
     #[serde(default, deserialize_with = "null_as_default")]
     pub discard_unhandled: bool,
-    /// The nodes wipe their files at once, instead of within `retention.wipe_within`.
+    /// Makes the nodes wipe their files immediately, instead of within `retention.wipe_within`.
     #[serde(default, deserialize_with = "null_as_default")]
     pub wipe_now: bool,
-    /// Only counts, and changes nothing.
+    /// Counts the data without changing anything.
     #[serde(default, deserialize_with = "null_as_default")]
     pub dry_run: bool,
-    /// Whether to count the events, for which all topics are read to their end. By default, only a dry run counts them.
+    /// Whether to count the events, which requires a full scan of all topics. By default, only a dry run counts them.
     pub count_events: Option<bool>,
-    /// Erases only in the asked cell. By default, an erasure covers all cells.
+    /// Erases only in the cell that receives the request. By default, an erasure covers all cells.
     #[serde(
         default,
         deserialize_with = "null_as_default",
         skip_serializing_if = "std::ops::Not::not"
     )]
     pub this_cell: bool,
-    /// The cursor of the last response, to wait for the same work. With an unknown cursor, the work starts again.
+    /// The previous response's cursor, to keep waiting for the same work. An unknown cursor restarts the work.
     pub cursor: Option<String>,
 }
 
@@ -46,30 +45,30 @@ pub struct EraseRequest {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EraseInfo {
-    /// The cursor with which to ask again, while the work goes on. Then only `searched` has a meaning.
+    /// Present while the erasure is in progress: repeat the request with this cursor. Until then, only `searched` is
+    /// meaningful.
     pub cursor: Option<String>,
-    /// The events and rows that were read so far.
+    /// The number of events and rows read so far.
     pub searched: u64,
     /// Identifies the erasure in the list of pending erasures. A dry run has none.
     pub id: Option<u64>,
     pub dry_run: bool,
-    /// The number of different keys.
+    /// The number of distinct keys.
     pub keys: u64,
     /// The selected topics.
     pub topics: Vec<String>,
     /// The selected services that keep state.
     pub services: Vec<String>,
-    /// The places at brokers that have events of the selected topics. They are not erased.
+    /// The broker locations that hold events from the selected topics. They are not erased.
     pub at_broker: Vec<BrokerCopyInfo>,
-    /// The reports of bridges about messages whose key could not be read. They may have data of the keys, and are not
-    /// erased.
+    /// Bridge reports about messages whose key was unreadable. They may contain the keys' data, and are not erased.
     pub unknown_keys: Vec<UnknownKeyInfo>,
-    /// Whether `found` includes the kinds `events`, `timer_events` and `refusal_reports`. They are erased in any case.
+    /// Whether `found` includes the kinds `events`, `timer_events` and `refusal_reports`. They are erased either way.
     pub events_counted: bool,
     pub found: Vec<ErasedCount>,
-    /// When the bytes will have left the files of all running nodes, as RFC 3339.
+    /// When all running nodes will have wiped the data from their files, RFC 3339.
     pub wipe_by: Option<String>,
-    /// The newest erasure in each cell, if it has covered several cells. `id` is then that of one of them.
+    /// The latest erasure in each cell, if the request covered several cells. `id` then belongs to one of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cells: Vec<CellErasureInfo>,
 }
@@ -114,27 +113,27 @@ fn unite<T: Ord>(known: &mut Vec<T>, further: Vec<T>) {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CellErasureInfo {
     pub cell: u16,
-    /// Identifies it in the list of the pending erasures of that cell.
+    /// Identifies the erasure in that cell's list of pending erasures.
     pub id: u64,
 }
 
-/// A place at a broker that has events of a topic, because a bridge, a cell or a service reads or writes it.
+/// A broker location that holds a topic's events, because a bridge, cell or service reads or writes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BrokerCopyInfo {
-    /// The topic in tidings. The channels of cells list their topics, with commas.
+    /// The topic in tidings. For a cell channel, a comma-separated list of topics.
     pub topic: String,
     /// Addresses of the broker, without credentials.
     pub url: String,
-    /// Stream, topic, queue, exchange or start of subjects at the broker.
+    /// The broker's stream, topic, queue, exchange or subject prefix.
     pub remote: String,
-    /// Whether tidings reads this place, so that events of the erased keys can still arrive from it.
+    /// Whether tidings reads from this location, so that events with the erased keys can still arrive from it.
     pub is_source: bool,
-    /// For the channels of cells: what they have of the keys.
+    /// For cell channels: what they hold for the keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub contents: Option<String>,
-    /// For the channels of cells: the end of the broker's retention for what they have now, RFC 3339. `None` if the
-    /// broker has no limit of age, or has not told it.
+    /// For cell channels: when the broker's retention deletes their current contents, RFC 3339. `None` if the broker
+    /// has no age limit, or did not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_until: Option<String>,
 }
@@ -145,7 +144,7 @@ impl BrokerCopyInfo {
     }
 }
 
-/// The events in a bridge's topic for refused messages whose keys begin with `unknown-key:`.
+/// The events in a bridge's topic for rejected messages whose keys begin with `unknown-key:`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UnknownKeyInfo {
@@ -198,7 +197,7 @@ impl From<DataKind> for ErasedKind {
 pub struct ErasureQuery {
     /// Only this erasure. It is wiped on all nodes once the list is empty.
     pub id: Option<u64>,
-    /// The number of the cell whose erasures are listed. The default is the asked cell.
+    /// The number of the cell whose erasures to list. The default is the cell that receives the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cell: Option<u16>,
 }
@@ -208,22 +207,22 @@ pub struct ErasureQuery {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ErasureList {
     pub erasures: Vec<PendingErasureInfo>,
-    /// The number of further pending erasures.
+    /// How many more erasures are pending.
     pub more: u64,
-    /// The nodes that the answering node cannot reach. They wipe their files when they return.
+    /// The nodes that the responding node cannot reach. They wipe their files when they return.
     pub nodes_down: Vec<String>,
 }
 
-/// An erasure whose bytes some node may still have.
+/// An erasure whose data may still be on some node's disk.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PendingErasureInfo {
     pub id: u64,
-    /// The number of its keys.
+    /// The number of erased keys.
     pub keys: u64,
     /// When the keys were erased, RFC 3339.
     pub erased_at: String,
-    /// When the bytes must have left the files, RFC 3339. After this time, the wipe is a problem in the status.
+    /// The deadline for wiping the data from all files, RFC 3339. After that, the status reports the wipe as a problem.
     pub wipe_by: String,
     /// The nodes that have not wiped it.
     pub waiting_for: Vec<String>,

@@ -45,55 +45,55 @@ macro_rules! codes {
 codes! {
     // T012: publishing. These codes are defined by the runtime.
     BAD_EVENT = "T0120" 422 Never "invalid event"
-        "correct the field that the detail names; nothing was stored";
+        "fix the field named in the detail; nothing was stored";
     BATCH_TOO_LARGE = "T0121" 413 Never "batch is too large"
         "send smaller requests; nothing was stored";
     UNKNOWN_TOPIC = "T0122" 404 AfterRefresh "topic does not exist"
         "create it with `tidings topic create NAME` or POST /v1/topics; nothing was stored";
     BUSY = "T0123" 429 SameRequest "node is busy"
-        "send the same request again after the time in retry-after; nothing was stored";
+        "retry the same request after the retry-after delay; nothing was stored";
     STORAGE_FULL = "T0124" 503 SameRequest "disk full or too many open files"
-        "`tidings status` says what the node lacks; then send the same request again; nothing was \
-         stored";
+        "run `tidings status` to see what the node has run out of, fix that, then retry the same request; nothing \
+         was stored";
     UNAVAILABLE = "T0125" 503 SameRequest "publishing temporarily unavailable"
-        "send the same request again; nothing was stored";
+        "retry the same request; nothing was stored";
     STOPPING = "T0126" 503 SameRequest "node is stopping"
-        "send the same request again; nothing was stored";
+        "retry the same request; nothing was stored";
     OUTCOME_UNKNOWN = "T0127" 504 Unknown "publish outcome unknown"
-        "send the same events again: events with ids of your own are stored only once";
+        "send the same events again: events with your own IDs are deduplicated";
     PUBLISH_REFUSED = "T0128" 503 SameRequest "publish refused"
         "check the status: after 504 the events may be stored, otherwise they are not";
     SCHEMA_MISMATCH = "T0129" 422 Never "event does not match its schema"
-        "correct the fields that the errors name; `tidings schema ls` lists the schemas; nothing was \
-         stored";
+        "fix the fields listed in the errors; `tidings schema ls` lists the schemas; nothing was stored";
     DISK_QUOTA_USED_UP = "T0135" 503 SameRequest "topic has used up its disk quota"
-        "`tidings status` says how to free space; then send the same request again; nothing was stored";
-    IDS_FORGOTTEN = "T0139" 504 Unknown "retry comes too late to be recognized"
-        "this retry has stored nothing, but an earlier attempt may have; look for the events with \
-         `tidings event show ID` before you publish them again";
+        "run `tidings status` to see how to free space, then retry the same request; nothing was stored";
+    IDS_FORGOTTEN = "T0139" 504 Unknown "retry is too late to deduplicate"
+        "this retry stored nothing, but an earlier attempt may have; look for the events with `tidings event show \
+         ID` before you publish them again";
 
     // T014: ids and positions.
     AMBIGUOUS_ID = "T0145" 409 Never "id is ambiguous"
-        "name one of the events with `topic` and `source`, or with --topic and --source; nothing was done";
+        "select one of the events with `topic` and `source`, or with --topic and --source; nothing was done";
     OTHER_HISTORY = "T0146" 409 Never "position is from another history"
-        "a restore, a recovery or the removal of a topic may have undone events that you have seen; \
-         begin again at `start`, or without the position; nothing was done";
+        "a restore, a recovery or a topic removal may have rolled back events that you have seen; read again from \
+         `start`, or omit the position; nothing was done";
 
     // T015: the quotas of credentials.
     QUOTA_EXCEEDED = "T0150" 429 SameRequest "credential exceeds its quota"
-        "slow down, and send the same request again after the time in retry-after; nothing was done";
+        "slow down, and retry the same request after the retry-after delay; nothing was done";
     QUOTA_FULL = "T0151" 409 Never "credential has used up its quota"
         "an operator can remove the topics, services or schemas that it no longer needs";
 
     // T02: the request itself.
     NOT_JSON = "T0201" 400 Never "body is not JSON"
-        "fix the JSON where the detail says; nothing was stored";
+        "fix the JSON at the position given in the detail; nothing was stored";
     NOT_UTF8 = "T0202" 400 Never "body is not UTF-8"
         "encode the body as UTF-8; nothing was stored";
     WRONG_SHAPE = "T0203" 422 Never "JSON does not match the expected fields"
-        "compare the body with the fields that the detail names; an unknown field may need a newer node; nothing was done";
+        "compare the body with the fields listed in the detail; an unknown field may need a newer node; nothing was \
+         done";
     CONTENT_TYPE = "T0204" 415 Never "unsupported content type"
-        "send the content-type that the detail names; nothing was done";
+        "use the content-type given in the detail; nothing was done";
     BODY_TOO_LARGE = "T0205" 413 Never "body is too large"
         "send smaller requests; nothing was done";
     BODY_SLOW = "T0206" 408 SameRequest "timed out reading the request body"
@@ -101,23 +101,23 @@ codes! {
     BODY_LOST = "T0207" 400 SameRequest "incomplete request body"
         "send the request again; nothing was done";
     BAD_QUERY = "T0208" 400 Never "invalid query parameter"
-        "correct the parameter that the detail names; an unknown parameter may need a newer node";
+        "fix the parameter named in the detail; an unknown parameter may need a newer node";
     BAD_PATH = "T0209" 400 Never "invalid path parameter"
-        "correct the part of the path that the detail names";
+        "fix the path segment named in the detail";
     NO_ROUTE = "T0210" 404 Never "route not found"
         "docs/reference/http.md lists all routes; a new route needs a newer node";
     METHOD = "T0211" 405 Never "method not allowed"
-        "use a method that the allow header lists";
+        "use a method listed in the allow header";
     NO_TOKEN = "T0212" 401 Never "missing or invalid token"
-        "use the token of the nodes or the secret of a credential: with --token-file, in \
-         TIDINGS_CLIENT__TOKEN, or as the header `authorization: Bearer TOKEN`";
+        "pass the node token or a credential's secret with --token-file, in TIDINGS_CLIENT__TOKEN, or as the header \
+         `authorization: Bearer TOKEN`";
     FOREIGN_HOST = "T0213" 421 Never "host name not allowed"
         "use localhost or an IP address: without a token the node accepts no other name, so \
          that web pages cannot reach it";
     TOO_MANY_REQUESTS = "T0214" 429 SameRequest "too many concurrent requests"
-        "send the same request again after the time in retry-after; nothing was done";
+        "retry the same request after the retry-after delay; nothing was done";
     SERVICE_SLOW = "T0215" 504 Unknown "service timed out"
-        "check whether it was done before you retry";
+        "check whether the request took effect before you retry";
     SERVICE_ERROR = "T0216" 500 Unknown "service returned an error"
         "the status and the detail come from the service";
     DEFECT = "T0217" 500 Unknown "internal error"
@@ -125,82 +125,83 @@ codes! {
     FORBIDDEN = "T0218" 403 Never "credential does not allow this"
         "nothing was done; `tidings credential whoami` shows your role and permissions, and an administrator \
          changes them with `tidings credential role` and `tidings credential allow`";
-    NO_UPGRADE = "T0219" 426 Never "request is no WebSocket upgrade"
-        "open a WebSocket with the subprotocol tidings.v1; a proxy must pass the headers upgrade and connection, as \
-         docs/operations/proxy.md shows";
+    NO_UPGRADE = "T0219" 426 Never "request is not a WebSocket upgrade"
+        "open a WebSocket with the tidings.v1 subprotocol; a proxy must forward the upgrade and connection headers, \
+         as docs/operations/proxy.md shows";
     FOREIGN_ORIGIN = "T0220" 403 Never "origin not allowed"
-        "send no origin header: web pages of other sites cannot open the socket";
+        "omit the origin header: cross-site web pages cannot open the socket";
     NOT_FOR_SOCKET = "T0221" 400 Never "request cannot be sent on the socket"
-        "correct the part of the head that the detail names, or send the request over plain HTTP; nothing was done";
+        "fix the part of the frame head named in the detail, or send the request over plain HTTP; nothing was done";
 
     // T03: queries and commands to the node.
     NOT_FOUND = "T0301" 404 AfterRefresh "not found"
-        "check the name, id, key or offset";
+        "check the name, ID, key or offset";
     GONE = "T0302" 410 AfterRefresh "events are no longer retained"
-        "read from the first retained offset, which the detail names";
+        "read from the first retained offset, given in the detail";
     STOPPED = "T0303" 503 AfterRefresh "node is stopping"
         "send the request to another node, or retry after the restart";
     NO_ANSWER = "T0304" 504 Unknown "node timed out"
-        "repeat a query; a command may or may not have been carried out";
+        "queries are safe to retry; a command may or may not have been carried out";
     NOT_PROPOSED = "T0305" 503 SameRequest "command temporarily unavailable"
-        "send the same request again; nothing was done";
+        "retry the same request; nothing was done";
     COMMAND_UNKNOWN = "T0306" 504 Unknown "command outcome unknown"
         "check the current state before you retry";
     COMMAND_REFUSED = "T0307" 409 Never "command refused"
         "nothing was done";
     LOG_UNREADABLE = "T0308" 500 SameRequest "log cannot be read"
-        "ask another node; `tidings status` says whether this node is corrupted, and how to repair it";
+        "try another node; `tidings status` shows whether this node is corrupted and how to repair it";
     NOT_READY = "T0309" 503 SameRequest "node is not ready"
-        "wait; the detail names what is missing";
+        "wait and retry; the detail says what is missing";
     TOO_EARLY = "T0310" 409 SameRequest "not possible yet"
-        "send the same request again when the detail no longer applies; nothing was done";
+        "retry the same request once the condition in the detail has cleared; nothing was done";
     INCOMPLETE = "T0311" 504 Unknown "search is incomplete"
-        "the event may exist: ask for its position with `tidings event show TOPIC@OFFSET`, or search \
-         one topic with GET /v1/topics/TOPIC/events?text=ID";
+        "the event may exist: look it up by position with `tidings event show TOPIC@OFFSET`, or search one topic \
+         with GET /v1/topics/TOPIC/events?text=ID";
     LEASE_ENDED = "T0312" 410 Never "lease has ended"
         "stop the handler, because its token is stale; an event without an outcome is delivered again";
     BAD_STATE = "T0313" 422 Never "invalid state"
-        "correct the state as the detail says; nothing was changed";
+        "fix the state as described in the detail; nothing was changed";
     BAD_SCHEMA = "T0314" 422 Never "invalid schema"
-        "correct the schema as the detail says; nothing was changed";
+        "fix the schema as described in the detail; nothing was changed";
     UNHANDLED_EVENTS = "T0315" 409 SameRequest "keys have unhandled events"
         "let the services handle them, or erase them too with --discard-unhandled or `discard_unhandled`; \
          nothing was erased";
     ERASURE_INTERRUPTED = "T0316" 504 Unknown "erasure was interrupted"
-        "a part of the data may be left; repeat the erasure, which is harmless";
+        "some of the data may remain; run the erasure again, which is safe";
     STALE_REVISION = "T0317" 409 Never "entries have changed"
-        "report the outcome `unavailable`; the event comes again with the new revision, and uses no attempt";
+        "report the outcome `unavailable`; the event is redelivered with the new revision, and uses no attempt";
     ASK_GONE = "T0318" 404 AfterRefresh "ask is gone"
-        "take the id from an event with answers, and read before its ack; `tidings state get` lists the asks of a key";
+        "take the ID from an answers event, and read the answers before you ack it; `tidings state get` lists a \
+         key's asks";
     OUT_OF_DESCRIPTORS = "T0320" 503 SameRequest "too many open files"
-        "send the same request again, or to another node; `tidings status` says more";
+        "retry the same request, or send it to another node; run `tidings status` for details";
     BAD_TICKET = "T0321" 422 Never "invalid ticket"
-        "pass the `ticket` of a leased event on unchanged; nothing was done";
+        "pass the leased event's `ticket` unchanged; nothing was done";
     BAD_ASK = "T0322" 422 Never "invalid ask"
-        "correct the ask as the detail says; nothing was done";
+        "fix the ask as described in the detail; nothing was done";
     NOT_CANCELLABLE = "T0329" 403 Never "handler is not cancellable"
-        "give the handler the option `cancellable`, or ask an operator of its service; nothing was changed";
+        "set the handler's `cancellable` option, or ask one of the service's operators; nothing was changed";
     NOT_LIVE = "T0330" 503 SameRequest "process cannot recover"
-        "restart the process; the detail names the cause, and no event is lost";
-    DISK_SLOW = "T0331" 503 SameRequest "disk of this node is slow"
+        "restart the process; the detail gives the cause, and no events are lost";
+    DISK_SLOW = "T0331" 503 SameRequest "this node's disk is slow"
         "send the request to another node; nothing was done";
-    NOT_SETTLED = "T0340" 409 Never "events of a test did not settle"
-        "look at the handler that the detail names, or advance in smaller steps; the clock stays where it is";
+    NOT_SETTLED = "T0340" 409 Never "test events did not settle"
+        "check the handler named in the detail, or advance in smaller steps; the clock stays where it is";
     NO_CAPACITY_FOR_STEPS = "T0351" 507 Never "no capacity for steps"
-        "end the handler, and report the outcome `unavailable`; the event comes again, and uses no attempt";
+        "stop the handler, and report the outcome `unavailable`; the event is redelivered, and uses no attempt";
     STEPS_TOO_LARGE = "T0352" 413 Never "steps are too large"
         "report the outcome `unstorable`; keep large results elsewhere, and record where they are";
     CELL_UNAVAILABLE = "T0360" 503 SameRequest "another cell does not answer"
-        "send the same request again; `tidings cell ls` shows the cells";
+        "retry the same request; `tidings cell ls` shows the cells";
     CELL_OUTCOME_UNKNOWN = "T0361" 504 Unknown "outcome in another cell unknown"
         "the change may have been made; `tidings cell ls` shows the cells, and `tidings credential audit` their changes";
-    CELLS_NOT_ERASED = "T0362" 409 SameRequest "erasure has not covered all cells"
+    CELLS_NOT_ERASED = "T0362" 409 SameRequest "erasure did not reach all cells"
         "the other cells have erased the keys; repeat the erasure when `tidings cell ls` shows all cells running";
-    CELLS_NOT_CHANGED = "T0363" 409 SameRequest "change has not covered all cells"
+    CELLS_NOT_CHANGED = "T0363" 409 SameRequest "change did not reach all cells"
         "the other cells have made the change; repeat it when `tidings cell ls` shows all cells running";
-    CELLS_NOT_MOVED = "T0364" 409 Never "seek has not covered all cells"
-        "the other cells have moved the service, and would do so again; look at it in each named cell, and \
-         repeat the seek only there, with --this-cell";
+    CELLS_NOT_MOVED = "T0364" 409 Never "seek did not reach all cells"
+        "the other cells have moved the service, and a retry would move it again; check the service in each named \
+         cell, and repeat the seek only there, with --this-cell";
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use crate::text::time_text;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EventInfo {
-    /// The partition of the event, which is 0 unless another broker stores the topic.
+    /// The event's partition, which is 0 unless another broker stores the topic.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub partition: u32,
     pub offset: u64,
@@ -37,11 +37,11 @@ pub struct EventInfo {
     pub key: Option<String>,
     /// The publisher's wall clock, RFC 3339.
     pub time: String,
-    /// The payload, if it is JSON that consumers can decode and has no other content type; `null` otherwise.
+    /// The payload, if it is JSON that services can decode and has no other content type. Otherwise `null`.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     pub data: Option<Box<RawValue>>,
-    /// The payload in base64, unless `data` on one line has exactly its bytes. So JSON with line
-    /// breaks in it, or with white space around it, has both fields.
+    /// The payload in base64, unless `data` written on one line reproduces its exact bytes. JSON that contains line
+    /// breaks or is surrounded by whitespace therefore has both fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_base64: Option<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -94,7 +94,7 @@ impl EventInfo {
     }
 }
 
-/// A topic and a position in it. As text it is `users@4711`, or `users@3:4711` in partition 3 at a broker.
+/// A topic and a position in it, written as `users@4711`, or `users@3:4711` for partition 3 at a broker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -135,15 +135,15 @@ impl fmt::Display for EventRef {
     }
 }
 
-/// Selects a page of events. `before`, `key`, `type` and `text` make it a search, from the newest event back.
+/// Selects a page of events. `before`, `key`, `type` and `text` turn it into a search, backward from the newest event.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PageQuery {
     pub from: Option<u64>,
-    /// The cluster that has given out the offset. 409 if a restore has undone its events.
+    /// The cluster that issued the offset. Returns 409 if a restore has rolled back its events.
     pub cluster: Option<String>,
-    /// The most events on the page. The default is 100.
+    /// The page size. The default is 100.
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 10000))]
     pub limit: Option<usize>,
     pub before: Option<u64>,
@@ -153,7 +153,7 @@ pub struct PageQuery {
     pub text: Option<String>,
 }
 
-/// A page of the events of a topic. In a search, the newest event comes first.
+/// A page of a topic's events. Search results are sorted newest first.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EventPage {
@@ -181,7 +181,7 @@ impl PageQuery {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ScheduledEventInfo {
-    /// When the event is due, RFC 3339, by the time on which the nodes agree.
+    /// When the event is due, in cluster time, RFC 3339.
     pub deliver_at: String,
     pub topic: String,
     pub id: String,
@@ -190,7 +190,7 @@ pub struct ScheduledEventInfo {
     pub kind: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// The payload, if it is JSON that consumers can decode; `null` otherwise.
+    /// The payload, if it is JSON that services can decode. Otherwise `null`.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     pub data: Option<Box<RawValue>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -208,16 +208,16 @@ pub struct ScheduledQuery {
     pub limit: Option<usize>,
 }
 
-/// Scheduled events, the next event first.
+/// Scheduled events, soonest first.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ScheduledList {
     pub events: Vec<ScheduledEventInfo>,
-    /// The number of further events.
+    /// How many more events there are.
     pub more: u64,
 }
 
-/// Selects among scheduled events with the same id.
+/// Selects among scheduled events with the same ID.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -240,34 +240,34 @@ pub struct CancelInfo {
     pub is_outbox_behind: bool,
 }
 
-/// A failed event with another attempt to come. It blocks later events of its key.
+/// A failed event that will be retried. It blocks later events with the same key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RetryingEventInfo {
     pub topic: String,
-    /// The partition of the event, which is 0 unless another broker stores the topic.
+    /// The event's partition, which is 0 unless another broker stores the topic.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub partition: u32,
     pub offset: u64,
-    /// The id of the event. Set only for topics at a broker, whose events cannot be read by offset.
+    /// The event ID. Set only for topics at a broker, whose events cannot be read by offset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
     pub failed_attempts: u32,
-    /// The number of `failed_attempts` that do not count against the retry policy, because the
-    /// handler asked to wait, a circuit breaker was open, or the member may have been at fault.
+    /// How many `failed_attempts` do not count against the retry policy, because the handler asked to wait, a circuit
+    /// breaker was open, or the node or instance may have been at fault.
     pub uncounted_attempts: u32,
     /// Earliest time of the next attempt, in cluster time, RFC 3339; `null` while it is paused.
     pub next_attempt_at: Option<String>,
-    /// Text of the last error.
+    /// The latest error message.
     pub message: String,
 }
 
-/// The failed events of a service that have another attempt to come.
+/// A service's failed events that will be retried.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RetryingList {
     pub events: Vec<RetryingEventInfo>,
-    /// The number of further events.
+    /// How many more events there are.
     pub more: usize,
 }
 
@@ -290,22 +290,22 @@ pub struct RetryInfo {
     pub retried: u32,
 }
 
-/// The extent of a delivery history.
+/// Options for a delivery history.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct HistoryQuery {
-    /// `false` leaves out `caused_by` and `emitted`, which need a search in other topics.
+    /// `false` omits `caused_by` and `emitted`, which require searching other topics.
     pub related: Option<bool>,
 }
 
-/// The extent of the search for an id, and of the delivery history.
+/// Options for an ID search and the delivery history that it returns.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct IdQuery {
     pub topic: Option<String>,
-    /// `false` leaves out `caused_by` and `emitted`, which need a search in other topics.
+    /// `false` omits `caused_by` and `emitted`, which require searching other topics.
     pub related: Option<bool>,
 }
 
@@ -317,15 +317,15 @@ pub struct DeliveryHistoryInfo {
     pub event: EventInfo,
     /// When the log stored the event, RFC 3339. Its `time` is the time that the publisher chose.
     pub stored_at: String,
-    /// The credential, or else the program, that has published the event over HTTP.
+    /// The credential that published the event over HTTP, or else the program.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub published_by: Option<String>,
     /// The event whose handler emitted this event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caused_by: Option<RelatedEventInfo>,
-    /// The state of the event in each service that subscribes to the topic.
+    /// The event's state in each service that subscribes to the topic.
     pub services: Vec<ServiceDeliveryInfo>,
-    /// The facts that the history cannot show, and why. It is empty if the history is complete.
+    /// What the history cannot show, and why. Empty if the history is complete.
     pub note: String,
 }
 
@@ -334,7 +334,7 @@ pub struct DeliveryHistoryInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RelatedEventInfo {
     pub topic: String,
-    /// The partition of the event, which is 0 unless another broker stores the topic.
+    /// The event's partition, which is 0 unless another broker stores the topic.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub partition: u32,
     pub offset: u64,
@@ -342,7 +342,7 @@ pub struct RelatedEventInfo {
     /// The event's type.
     #[serde(rename = "type")]
     pub kind: String,
-    /// The time of the event, RFC 3339.
+    /// The event's time, RFC 3339.
     pub time: String,
     /// The service that emitted the later of the two events.
     pub service: String,
@@ -358,66 +358,66 @@ pub struct ServiceDeliveryInfo {
     pub state: DeliveryState,
     /// How a `settled` event was settled; `None` in other states.
     pub settled_as: Option<SettledAs>,
-    /// The status of the workflow run that a handled event has started, while that run is kept.
+    /// The status of the workflow run that a handled event started, as long as that run is retained.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_status: Option<RunStatus>,
     /// The number of failed attempts, as recorded in the log.
     pub failed_attempts: u32,
-    /// The number of `failed_attempts` that do not count against the retry policy, because the
-    /// handler asked to wait, a circuit breaker was open, or the member may have been at fault.
+    /// How many `failed_attempts` do not count against the retry policy, because the handler asked to wait, a circuit
+    /// breaker was open, or the node or instance may have been at fault.
     pub uncounted_attempts: u32,
-    /// Error text of a dead letter.
+    /// A dead letter's error message.
     pub error: Option<String>,
     /// Earliest time of the next attempt, if one is scheduled.
     pub next_attempt_at: Option<String>,
-    /// The reason why an unsettled event does not run.
+    /// Why an unsettled event is not running.
     pub waits_for: Option<WaitInfo>,
     /// Attempts that this process remembers, oldest first.
     pub attempt_history: Vec<AttemptInfo>,
     /// The events that its handler emitted.
     pub emitted: Vec<RelatedEventInfo>,
-    /// The events that its handler emitted and that were not stored, as far as this process remembers them.
+    /// Events that its handler emitted but that were not stored, as far as this process remembers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub duplicates: Vec<DuplicateInfo>,
-    /// The instance or the node where a `running` event runs.
+    /// The instance or node that is handling a `running` event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<String>,
-    /// The number of the running attempt, from 1.
+    /// The current attempt's number, starting at 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attempt: Option<u32>,
     /// When the running attempt started, in milliseconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since_ms: Option<u64>,
-    /// For how long that attempt has run.
+    /// How long that attempt has been running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub duration_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<ProgressInfo>,
-    /// The name of the step that runs now.
+    /// The name of the running step.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<String>,
-    /// The wall time at which that step has started, if its instance has said so.
+    /// The wall time when that step started, if its instance reported it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step_started_ms: Option<u64>,
-    /// The recorded steps; a chain leaves them out. Once the event is handled they have no results, and only recent
-    /// events have them.
+    /// The recorded steps, which chains omit. Once the event is handled, steps are kept only for recent events, and
+    /// without their results.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<StepInfo>,
-    /// Whether the event was cancelled, and its compensation is unfinished. Absent if it is false.
+    /// Whether the event was cancelled and is still compensating. Absent if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_cancelling: bool,
     /// When the event was cancelled, RFC 3339.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cancelled_at: Option<String>,
-    /// The credential that has cancelled the event.
+    /// The credential that cancelled the event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cancelled_by: Option<String>,
 }
 
 open_enum! {
-    /// The state of an event in a service.
+    /// An event's state in a service.
     pub enum DeliveryState {
-        /// It waits, and no attempt has failed.
+        /// It is waiting, and no attempt has failed.
         Pending = "pending",
         Retrying = "retrying",
         /// It waits until an operator retries it.
@@ -425,15 +425,15 @@ open_enum! {
         Settled = "settled",
         /// It is a dead letter.
         Dead = "dead",
-        /// It was a dead letter, and is delivered again.
+        /// It was a dead letter, and is being redelivered.
         Redriven = "redriven",
         NotSubscribed = "not_subscribed",
-        /// Its handler runs.
+        /// Its handler is running.
         Running = "running",
     }
 }
 
-/// An emitted event that was dropped, because its service had emitted that id to the topic before.
+/// An emitted event that was dropped as a duplicate, because its service had already emitted that ID to the topic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DuplicateInfo {
@@ -468,21 +468,21 @@ open_enum! {
 pub struct AttemptInfo {
     /// When it ended, RFC 3339.
     pub at: String,
-    /// The number of the attempt, counted from 1.
+    /// The attempt number, starting at 1.
     pub attempt: u32,
     /// The node that ran the handler.
     pub node: String,
-    /// Number of the worker.
+    /// The worker's number.
     pub worker: u32,
-    /// Run time of the handler, in microseconds.
+    /// The handler's run time, in microseconds.
     pub duration_us: u64,
     pub outcome: AttemptOutcome,
-    /// Text of the error.
+    /// The error message.
     pub message: Option<String>,
 }
 
 open_enum! {
-    /// How an attempt has ended.
+    /// The outcome of an attempt.
     pub enum AttemptOutcome {
         Done = "done",
         /// The handler chose to skip the event.
@@ -490,9 +490,9 @@ open_enum! {
         /// The service has no handler for its type.
         Ignored = "ignored",
         Failed = "failed",
-        /// It has failed, and the event is given up.
+        /// It failed, and the event was dead-lettered.
         Dead = "dead",
-        /// The handler has run, but has no result that counts, as after a cancellation. It has used no attempt.
+        /// The handler ran, but its result does not count, for example after a cancellation. No attempt was used.
         Interrupted = "interrupted",
     }
 }

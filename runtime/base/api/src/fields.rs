@@ -5,7 +5,8 @@
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// The body of a command without parameters. It is required, because pages of other sites cannot send JSON (CSRF).
+/// The body of a command without parameters. It is required as CSRF protection, because cross-site pages cannot send
+/// JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -16,12 +17,12 @@ pub struct Empty {}
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EmptyResult {}
 
-/// The query of a command that can be tried out.
+/// The query of a command that supports a dry run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct DryRunQuery {
-    /// Only checks, and changes nothing.
+    /// Validates the request without changing anything.
     #[serde(default)]
     pub dry_run: bool,
 }

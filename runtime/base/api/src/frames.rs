@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::fields::null_as_default;
 use crate::open_enum::open_enum;
 
-/// The head of a client's frame. It has `id` and `op`, or `id` and `path`, or only `cancel`. Unknown fields are ignored,
-/// so that a newer client can add hints.
+/// The head of a client's frame. It contains `id` and `op`, or `id` and `path`, or only `cancel`. Unknown fields are
+/// ignored, so that a newer client can add hints.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ClientFrameHead {
@@ -56,7 +56,7 @@ pub enum FrameOp {
     RecordStep,
 }
 
-/// The head of a node's frame. It has `id` and `status`, or `push`, or `notice`.
+/// The head of a node's frame. It contains `id` and `status`, or `push`, or `notice`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeFrameHead {
@@ -74,7 +74,7 @@ pub struct NodeFrameHead {
 }
 
 open_enum! {
-    /// News that a node sends without a request. Ignore unknown notices.
+    /// An unsolicited notice from a node. Ignore unknown notices.
     pub enum NoticeKind {
         /// The node will stop, so subscribe at another node. The body is empty.
         Draining = "draining",
@@ -83,7 +83,7 @@ open_enum! {
     }
 }
 
-/// The body of the notice `cancel`.
+/// The body of a `cancel` notice.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CancelNotice {

@@ -7,16 +7,16 @@ use crate::supervisors::SupervisorState;
 
 /// An open instance.
 ///
-/// The cluster vouches for `id`, `credential`, `is_revoked`, `address` and `joined_services`. The other fields are the
-/// instance's own account, cut in length and without control characters. They are empty until it has reported
-/// to the leader.
+/// The cluster vouches for `id`, `credential`, `is_revoked`, `address` and `joined_services`. The other fields are
+/// self-reported, truncated and stripped of control characters. They are empty until the instance reports to the
+/// leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct InstanceInfo {
-    /// The id of the instance, such as `i7`. A later instance can get the same id.
+    /// The instance ID, such as `i7`. A later instance may reuse it.
     pub id: String,
-    /// The name of its credential, or `(operator)` for a client over HTTP that has sent no credential.
+    /// Its credential's name, or `(operator)` for an HTTP client that sent no credential.
     pub credential: String,
     /// Whether its credential was revoked.
     pub is_revoked: bool,
@@ -28,13 +28,13 @@ pub struct InstanceInfo {
     /// The name of its machine or pod.
     pub host: String,
     pub pid: u32,
-    /// How long it waits for its handlers when it stops, if it has said so.
+    /// How long it waits for its handlers at shutdown, if reported.
     #[serde(default)]
     pub drain_timeout_ms: Option<u64>,
     /// Where its connection comes from: `host:port`, or `HTTP via n1` for a client that this node hosts.
     pub address: String,
     pub state: InstanceState,
-    /// How long a client has sent nothing, once that exceeds its `lease_ms` although its connection was not closed.
+    /// How long a client has been silent, once that exceeds its `lease_ms` while its connection is still open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub silent_ms: Option<u64>,
     /// When the instance started, RFC 3339.
@@ -43,19 +43,19 @@ pub struct InstanceInfo {
     pub joined_services: Vec<String>,
     /// Its services, including those that have not joined yet.
     pub services: Vec<InstanceServiceInfo>,
-    /// Its latest failed attempt, crash of a worker, or refusal by the cluster.
+    /// Its latest failed attempt, worker crash, or rejection by the cluster.
     pub last_error: Option<String>,
     /// When that error occurred, RFC 3339.
     pub last_error_at: Option<String>,
 }
 
 open_enum! {
-    /// The phase of an instance's life.
+    /// An instance's lifecycle phase.
     pub enum InstanceState {
         /// Its `/readyz` fails, or it has not reported to this leader yet.
         Starting = "starting",
         Ready = "ready",
-        /// It finishes its events, and then exits.
+        /// It is finishing its events before it exits.
         Draining = "draining",
         /// It has no link to the leader. After a minute in this state it is closed.
         Lost = "lost",
@@ -63,12 +63,12 @@ open_enum! {
 }
 
 open_enum! {
-    /// The library with which an instance is written.
+    /// The library that an instance uses.
     pub enum Language {
         Rust = "rust",
         Python = "python",
         TypeScript = "typescript",
-        /// No library of tidings: the program calls the HTTP API itself.
+        /// No library: the program calls the HTTP API directly.
         Http = "http",
     }
 }

@@ -14,7 +14,7 @@ use crate::fields::{is_false, null_as_default};
 use crate::plan::PlanRequest;
 use crate::work::ReportedRunning;
 
-/// The events that a consumer asks for.
+/// A client's request for events.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -22,15 +22,16 @@ pub struct LeaseRequest {
     /// Topics, or patterns such as `orders.*`. They are required unless the plan has `handlers`.
     #[serde(default, deserialize_with = "null_as_default")]
     pub topics: BTreeSet<String>,
-    /// The event types that the client gets. Without types it gets all events. A type can arrive in any of the
-    /// topics, so choose the handler of an event by its `topic` and its `type` together.
+    /// The event types to receive. The default is all types. A type can arrive on any of the topics, so dispatch events
+    /// on both `topic` and `type`.
     #[serde(default, deserialize_with = "null_as_default")]
     pub types: BTreeSet<String>,
     pub client: Option<ClientRequest>,
     pub plan: Option<PlanRequest>,
-    /// The part of the service that keeps crashing, if there is one. Operators see it until a request comes without it.
+    /// The part of the service that keeps crashing, if any. Operators see it until a request omits it.
     pub crash: Option<CrashRequest>,
-    /// The most events in the lease. The default is 1. With 0, the request only keeps the client connected.
+    /// The maximum number of events in the lease. The default is 1. With 0, the request only keeps the client
+    /// connected.
     #[cfg_attr(feature = "openapi", schema(maximum = 256))]
     pub max_events: Option<u64>,
     /// How long the request waits for an event. The default is 20000.
@@ -39,22 +40,22 @@ pub struct LeaseRequest {
     /// How long the lease lasts without a report. The default is 30000.
     #[cfg_attr(feature = "openapi", schema(minimum = 1000, maximum = 3600000))]
     pub lease_ms: Option<u64>,
-    /// All of this service's tokens that the client holds: unstarted, running, or with an unconfirmed outcome. The node
-    /// reclaims their events, and releases the client's other events. It needs `plan.workers` and `sequence`.
+    /// All tokens that the client holds for this service: unstarted, running, or with an unconfirmed outcome. The node
+    /// reclaims their events, and releases the client's other events. Requires `plan.workers` and `sequence`.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     pub holding: Vec<String>,
-    /// A number that grows with each of the client's requests for this service. A request replaces those with lower
-    /// numbers, and its `holding` counts even if it is empty. It needs `plan.workers`.
+    /// A number that increases with each of the client's requests for this service. A request supersedes those with
+    /// lower numbers, and its `holding` applies even if empty. Requires `plan.workers`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sequence: Option<u64>,
 }
 
-/// The process that asks. Operators see it as an instance.
+/// The requesting process. Operators see it as an instance.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClientRequest {
-    /// The id of the client, which is random for each process: 1 to 64 letters, digits, `_` and `-`.
+    /// The client ID, chosen at random for each process: 1 to 64 letters, digits, `_` and `-`.
     pub id: String,
     #[serde(default, deserialize_with = "null_as_default")]
     pub program: String,
@@ -65,25 +66,26 @@ pub struct ClientRequest {
     pub host: String,
     #[serde(default, deserialize_with = "null_as_default")]
     pub pid: u32,
-    /// All services in the process. The instance is ready once it has asked for events of all of them.
+    /// All services in the process. The instance is ready once it has requested events for all of them.
     #[serde(default, deserialize_with = "null_as_default")]
     pub services: BTreeSet<String>,
-    /// How long the process waits for its handlers when it stops. `tidings restart` gives it that time.
+    /// How long the process waits for its handlers at shutdown. `tidings restart` allows it that much time.
     pub drain_timeout_ms: Option<u64>,
 }
 
-/// A part of a service that keeps crashing, such as its connection to a database or a background task.
+/// A part of a service that keeps crashing, such as its database connection or a background task.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CrashRequest {
     pub reason: String,
-    /// Whether the service can handle no events. The request then returns at once, and the instance is not ready.
+    /// Whether the service is unable to handle any events. The request then returns immediately, and the instance is
+    /// not ready.
     #[serde(default, deserialize_with = "null_as_default")]
     pub is_down: bool,
 }
 
-/// A step of a client's graceful stop.
+/// A stage in a client's graceful shutdown.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -91,8 +93,8 @@ pub struct StopClientRequest {
     pub state: ClientState,
 }
 
-/// The state of a client that is stopping. A client that is `draining` gets no more events. When it has `stopped`, its
-/// open events return at no cost.
+/// The state of a client that is shutting down. A `draining` client receives no more events. Once it has `stopped`, its
+/// open events are released without using an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
@@ -101,19 +103,19 @@ pub enum ClientState {
     Stopped,
 }
 
-/// The events that a consumer has been granted. Only the events of one run can have the same key. Without events there
-/// is no lease.
+/// The events leased to a client. Two events share a key only if they are in the same run. A response without events
+/// holds no lease.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(bound = ""))]
 pub struct LeaseInfo<E = Box<RawValue>> {
-    /// The instance of the client, such as `i7`.
+    /// The client's instance ID, such as `i7`.
     pub instance: String,
-    /// The service whose events these are. For a broadcast service, the name includes the client's suffix.
+    /// The service that the events belong to. For a broadcast service, the name includes the client's suffix.
     pub service: String,
-    /// The wall time of the cluster, in milliseconds since 1970.
+    /// The cluster's wall time, in milliseconds since 1970.
     pub now_ms: u64,
-    /// Whether a broadcast service still has events from before its start, or from a time in which its client was
-    /// away. Meanwhile the client should not ask for the events of its other services.
+    /// Whether a broadcast service is still catching up on events from before it started, or from while its client was
+    /// away. Until it has caught up, the client should not request events for its other services.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_catching_up: bool,
     /// How long the lease lasts without a report. Absent if there are no events.
@@ -127,75 +129,75 @@ pub struct LeaseInfo<E = Box<RawValue>> {
     pub fenced: Vec<String>,
 }
 
-/// An event of a lease.
+/// A leased event.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LeasedEventInfo<'a> {
     /// Identifies this attempt in reports and steps, at any node. It is opaque and URL-safe.
     pub token: String,
     pub topic: &'a str,
-    /// The number of the attempt, counted from 1.
+    /// The attempt number, starting at 1.
     pub attempt: u32,
-    /// A fencing number for external systems, which grows whenever the event may have moved to another process.
+    /// A fencing token for external systems. It increases whenever the event may have moved to another process.
     pub fence: u64,
-    /// The run to which the event belongs, only with `plan.workers`. The events of a run are adjacent, and must be
-    /// handled one after the other.
+    /// The run that the event belongs to. Only with `plan.workers`. A run's events are adjacent, and must be handled
+    /// sequentially.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub run: Option<u32>,
-    /// The state of the key. In a stateful service, the first event of each key has it. Later events see the state of the
-    /// last ack.
+    /// The key's state. In a stateful service, it comes with each key's first event. Later events use the state from
+    /// the last ack.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state: Option<LeasedStateInfo>,
-    /// The reason why the event becomes a dead letter, if it does. An ack can emit events together with it.
+    /// Why the event is being dead-lettered, if it is. An ack can emit events along with the dead letter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub given_up: Option<GivenUpInfo>,
-    /// The name with which the service was created, if it was renamed since. Workflows derive idempotency keys from it.
+    /// The service's original name, if it has been renamed. Workflows derive idempotency keys from it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub original_service: Option<String>,
-    /// Whether the publisher has asked this service for a reply. Absent if it is false; a reply is then dropped.
+    /// Whether the publisher asked this service for a reply. Absent if false, in which case any reply is dropped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wants_reply: bool,
-    /// With `wants_reply`: the ticket with which a later handler answers, if the ack has `reply_later`.
+    /// With `wants_reply`: the reply token that a later handler uses to answer, if the ack sets `reply_later`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ticket: Option<String>,
-    /// With `wants_reply`: when the request was sent, in milliseconds since 1970. The deadline of its ticket counts from
-    /// here.
+    /// With `wants_reply`: when the request was sent, in milliseconds since 1970. The ticket's deadline is relative to
+    /// this time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub asked_ms: Option<u64>,
-    /// The first page of the answers for which the event stands. If an event with answers lacks it, the client reads
-    /// that page itself.
+    /// The first page of the answers that the event delivers. If an answers event lacks it, the client fetches that
+    /// page itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub answers: Option<AnswerPage>,
-    /// Whether earlier attempts have recorded steps. Absent if it is false.
+    /// Whether earlier attempts recorded steps. Absent if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_steps: bool,
-    /// Whether an ordinary failure would use the last attempt, so that the event becomes a dead letter or pauses its
-    /// key. Absent if it is false.
+    /// Whether an ordinary failure would use the last attempt, so that the event is dead-lettered or pauses its key.
+    /// Absent if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_last_attempt: bool,
     #[serde(flatten)]
     pub event: EventInfo,
 }
 
-/// The state of the key of a leased event.
+/// The state of a leased event's key.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LeasedStateInfo {
-    /// At most the `state_version` of the plan.
+    /// At most the plan's `state_version`.
     pub version: u32,
     /// Absent if the key has no state.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub value: Option<Box<RawValue>>,
-    /// The entry `run` of the map `tidings.run` at this revision: the key's open workflow run. The node may omit it,
-    /// and the client then reads the entry.
+    /// The `run` entry in the `tidings.run` map at this revision: the key's open workflow run. If the node omits it,
+    /// the client reads the entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub open_run: Option<Box<RawValue>>,
-    /// Identifies the entries of the key, for reads by its handlers. Absent if the key has no entries.
+    /// The revision of the key's entries, which its handlers pass when reading them. Absent if the key has no entries.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<String>,
-    /// The number of entries in each map that has some. Absent if the key has no entries.
+    /// The number of entries in each non-empty map. Absent if the key has no entries.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub maps: BTreeMap<String, u64>,
     /// The key's pending `tidings.cancel:TOKEN` and `tidings.terminate:TOKEN` timers. Absent if there are none.
@@ -216,7 +218,7 @@ pub struct GivenUpInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = Report))]
 #[serde(deny_unknown_fields)]
 pub struct ReportRequest {
-    /// The finished attempts. A token's first outcome counts, so a report can be repeated.
+    /// The finished attempts. Only a token's first outcome counts, so a report is safe to retry.
     #[serde(default, deserialize_with = "null_as_default")]
     pub outcomes: Vec<ReportedOutcome>,
     /// The unfinished attempts. A report with only these is a heartbeat.
@@ -229,22 +231,23 @@ pub struct ReportRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = Outcome))]
 #[serde(deny_unknown_fields)]
 pub struct ReportedOutcome {
-    /// The `token` of the leased event.
+    /// The leased event's `token`.
     pub token: String,
     pub outcome: OutcomeKind,
     /// The reason that operators see.
     pub error: Option<String>,
-    /// The stack trace of a failure. It is kept only if the event becomes a dead letter; beyond 16 KiB, without its middle.
+    /// The failure's stack trace. It is kept only if the event becomes a dead letter. Above 16 KiB, the middle is cut
+    /// out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trace: Option<String>,
-    /// Only with `retry`: the delay before the next attempt. Such a retry uses no attempt.
+    /// Only with `retry`: the delay before the next attempt. Such a retry does not use an attempt.
     #[cfg_attr(feature = "openapi", schema(maximum = 86400000))]
     pub delay_ms: Option<u64>,
     /// Only with `ack`: the events that the handler emits. They are stored in one transaction with the ack.
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<EmittedEvent>))]
     pub emit: Vec<Box<RawValue>>,
-    /// Only with `ack`: the answer for a caller that waits with `reply_from`.
+    /// Only with `ack`: the reply for a caller that is waiting with `reply_from`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub reply: Option<Box<RawValue>>,
@@ -257,30 +260,30 @@ pub struct ReportedOutcome {
     /// Only with `ack`, and not with `reply`: keeps the request open for a reply to its ticket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reply_later: Option<ReplyLaterRequest>,
-    /// Only with `ack`: replies to open requests. The first reply to a ticket counts.
+    /// Only with `ack`: replies to open requests. The first reply to a ticket wins.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     pub ticket_replies: Vec<TicketReplyRequest>,
     /// Only with `ack`: the asks of a stateful handler.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     pub asks: Vec<AskRequest>,
-    /// Only with `ack`, in a stateful service: events that the key buffered earlier, and now gives up.
+    /// Only with `ack`, in a stateful service: events that the key buffered earlier and now dead-letters.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     pub dead_letters: Vec<NewDeadLetter>,
-    /// Only with `ack` or `checkpoint`: changes the entries of the key, by the name of their map.
+    /// Only with `ack` or `checkpoint`: changes to the key's entries, by map name.
     #[serde(
         default,
         deserialize_with = "null_as_default",
         skip_serializing_if = "BTreeMap::is_empty"
     )]
     pub maps: BTreeMap<String, MapChangeRequest>,
-    /// Only with `ack`: the new state of the key.
+    /// Only with `ack`: the key's new state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub state: Option<Box<RawValue>>,
     /// Instead of `state`: stores the JSON value `null` as the state.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
     pub state_is_null: bool,
-    /// Only with `ack`: deletes the state, and the earlier timers and entries of the key.
+    /// Only with `ack`: deletes the key's state, and its earlier timers and entries.
     #[serde(default, deserialize_with = "null_as_default")]
     pub delete_state: bool,
     /// Only with `ack`: sets timers by name, in milliseconds from now.
@@ -289,7 +292,7 @@ pub struct ReportedOutcome {
     /// Only with `ack`: cancels these timers. None of them may be in `timers`.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     pub cancel_timers: Vec<String>,
-    /// Only with `ack`: deletes the state, the timers and the entries after this time.
+    /// Only with `ack`: deletes the key's state, timers and entries after this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expire_in_ms: Option<u64>,
     /// Only with `ack`, and not with `expire_in_ms`: cancels the key's expiry.
@@ -366,7 +369,7 @@ impl ReportedOutcome {
     }
 }
 
-/// How an attempt has ended.
+/// The outcome of an attempt.
 #[derive(Clone, Debug, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
@@ -377,34 +380,34 @@ pub enum OutcomeKind {
     Skip,
     /// A failed attempt whose handler took too long.
     Timeout,
-    /// The data does not fit the handler. The event becomes a dead letter at once, or pauses its key with `pause_key`.
+    /// The handler cannot decode the data. The event is dead-lettered immediately, or pauses its key with `pause_key`.
     /// A tombstone is skipped.
     Undecodable,
-    /// The state, an emitted event or the reply of the handler cannot be stored. The event becomes a dead letter at
-    /// once, or pauses its key with `pause_key`.
+    /// The handler's state, emitted event or reply cannot be stored. The event is dead-lettered immediately, or pauses
+    /// its key with `pause_key`.
     Unstorable,
     /// The key waits for a version that can read its state.
     UnreadableState,
-    /// A system that the handler needs is down. The event waits without a limit, and uses no attempt.
+    /// A system that the handler depends on is down. The event waits indefinitely, without using an attempt.
     Unavailable,
-    /// A step with a retry policy of its own waits for `delay_ms`. This uses no attempt, and has no wait limit.
+    /// A step with its own retry policy waits for `delay_ms`. This does not use an attempt, and no wait limit applies.
     StepRetry,
     /// The handler did not handle a step's final failure. A stateful key pauses by default, and any other event becomes
     /// a dead letter.
     StepFailed,
-    /// The node had no capacity for a step. The event waits without a limit, and uses no attempt.
+    /// The node had no capacity for a step. The event waits indefinitely, without using an attempt.
     NoCapacity,
     /// Stores `maps`, and redelivers the event without using an attempt. Use it for more entries than fit into one ack.
     Checkpoint,
-    /// The event was not started, and loses no attempt.
+    /// The event was not started, and does not use an attempt.
     Release,
-    /// The handler goes on after its timeout. The event stays open until another outcome follows, so that its retry
-    /// cannot run at the same time. Meanwhile the client gets a further run. It needs `plan.workers`.
+    /// The handler is still running after its timeout. The event stays open until another outcome is reported, so that
+    /// its retry cannot run concurrently. Meanwhile the client receives an extra run. Requires `plan.workers`.
     Overdue,
 }
 
-/// A new event, which also names its topic. Its `id` is by default a UUID that derives from the handled event. An
-/// id of your own is stored once within ten minutes for each service.
+/// A new event that also names its topic. Its `id` defaults to a UUID derived from the handled event. If you set your
+/// own, each service's events with that ID are deduplicated for ten minutes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EmittedEvent {
@@ -412,8 +415,8 @@ pub struct EmittedEvent {
     pub topic: TopicName,
 }
 
-/// An event that becomes a dead letter with an ack, under the acked event's key. It is listed in the topic
-/// `tidings.timers.SERVICE`, and a redrive delivers it from there to the handler of its type.
+/// An event that an ack dead-letters, under the acked event's key. It is listed in the topic `tidings.timers.SERVICE`,
+/// and a redrive delivers it from there to the handler for its type.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -436,14 +439,15 @@ pub struct NewDeadLetter {
 pub struct ReportResultInfo {
     /// The cluster's wall time, in milliseconds since 1970.
     pub now_ms: u64,
-    /// The emitted types that no service handles, and the dropped replies to tickets. Absent if there are none.
+    /// Warnings about emitted types that no service handles, and about dropped ticket replies. Absent if there are
+    /// none.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub warnings: BTreeSet<String>,
-    /// With `plan.workers`: the acks that have become failed attempts. Absent if there are none.
+    /// With `plan.workers`: the acks that were turned into failed attempts. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refused: Vec<RefusedAckInfo>,
-    /// The tokens of cancelled events. Interrupt their handlers, and report `release` when these have ended.
-    /// Absent if there are none.
+    /// The tokens of cancelled events. Interrupt their handlers, and report `release` once they have stopped. Absent if
+    /// there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cancelled: Vec<String>,
     /// The report's stale tokens. Their outcomes were ignored; interrupt their handlers. Absent if there are none.

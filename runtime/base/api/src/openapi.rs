@@ -123,7 +123,8 @@ impl Document {
         }
         let about = "The HTTP API of a tidings node. Every node of a cluster answers every request. \
                      docs/reference/http.md explains the details.";
-        let token = "The token of the node, or the secret of a credential. A node without a token needs neither.";
+        let token =
+            "The node token, or a credential's secret. Neither is needed if the node has no token.";
         let error = json!({"application/problem+json": {"schema": problem}});
         let mut document = json!({
             "openapi": "3.1.0",
@@ -314,12 +315,12 @@ fn mark_raw_json(schema: &mut Value) {
 
 fn path_parameter(name: &str) -> Value {
     let description = match name {
-        "ask" => "The `ask` in the data of an event with answers.",
+        "ask" => "The `ask` field in an answers event's data.",
         "code" => "An error code, such as `T0122`.",
         "service" => "The name of a service.",
-        "id" => "The id of an event.",
-        "client" => "The `id` with which the client asks for leases.",
-        "name" => "The name of a credential.",
+        "id" => "An event ID.",
+        "client" => "The `id` that the client sends in its lease requests.",
+        "name" => "The name of a credential or a schedule.",
         "node" => "The name of a node, such as `n2`.",
         "offset" => "An offset, or `PARTITION:OFFSET` for a topic at a broker.",
         "topic" => "The name of a topic.",

@@ -26,19 +26,19 @@ pub struct Problem {
     pub help: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_after_ms: Option<u64>,
-    /// The line of the request with the error, from 1.
+    /// The request line that caused the error, starting at 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub line: Option<u64>,
-    /// The offset from which to read, if the requested events are deleted or undone.
+    /// The offset to read from, if the requested events were deleted or rolled back.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start: Option<u64>,
-    /// The wrong fields of an event that does not match its schema, or the wrong place in a refused schema.
+    /// The invalid fields of an event that does not match its schema, or the invalid part of a rejected schema.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub errors: Vec<FieldError>,
 }
 
 open_enum! {
-    /// Whether and how a client may repeat a request.
+    /// Whether and how a client may retry a request.
     pub enum RetryAdvice {
         /// The same request would fail again.
         Never = "never",

@@ -3,10 +3,10 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Number;
 
-/// The size at which the message of a progress is cut.
+/// The size at which a progress message is truncated.
 pub const PROGRESS_MESSAGE_BYTES_MAX: usize = 256;
 
-/// How far a running handler has come, in units of its choice. It is not stored.
+/// A running handler's progress, in units of its choice. It is not stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ProgressInfo {
@@ -16,7 +16,7 @@ pub struct ProgressInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
     pub total: Option<Number>,
-    /// A text for people. It is cut at 256 bytes.
+    /// A human-readable message, truncated to 256 bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
 }

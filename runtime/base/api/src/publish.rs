@@ -12,27 +12,29 @@ use crate::events::is_zero;
 use crate::fields::present;
 use crate::open_enum::open_enum;
 
-/// An event to publish. `topic`, `offset` and `partition` are ignored, so that it can be sent as it was read.
+/// An event to publish. `topic`, `offset` and `partition` are ignored, so you can republish an event exactly as you
+/// read it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = NewEvent))]
 #[serde(deny_unknown_fields)]
 pub struct EventBody<'a> {
-    /// The id of the event, a UUIDv7 by default. An id of your own is stored once within ten minutes.
+    /// The event ID, a UUIDv7 by default. If you set your own, events with the same ID are deduplicated for ten
+    /// minutes.
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub id: Option<Text<'a>>,
     #[serde(rename = "type", borrow)]
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub kind: Text<'a>,
-    /// The key of the event. Events with the same key are handled in order.
+    /// The event's key. Events with the same key are handled in order.
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub key: Option<Text<'a>>,
-    /// The time of the event, RFC 3339.
+    /// The event's time, RFC 3339.
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub time: Option<Text<'a>>,
-    /// A time, or a delay such as `10m`, at which the event is appended to its topic.
+    /// When to append the event to its topic: a time, or a delay such as `10m`.
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub deliver_at: Option<Text<'a>>,
@@ -54,7 +56,7 @@ pub struct EventBody<'a> {
     pub partition: IgnoredAny,
 }
 
-/// Makes the publish of one event a request, which waits for the reply of a handler.
+/// Turns a single-event publish into a request that waits for a handler's reply.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -72,36 +74,37 @@ pub struct PublishQuery {
 pub struct ReplyQuery {
     /// The service that was asked.
     pub reply_from: String,
-    /// The id of the event. After a restore, another request can have its offset.
+    /// The event ID. It is needed because a different request can have the same offset after a restore.
     pub id: String,
     /// How long to wait: at most 30,000 ms, and 5,000 ms by default.
     pub wait_ms: Option<u64>,
 }
 
 open_enum! {
-    /// How the wait for a reply has ended. The event is stored in every case.
+    /// The outcome of waiting for a reply. The event is stored in every case.
     pub enum RequestOutcome {
-        /// The handler has succeeded, and `reply` has its reply.
+        /// The handler succeeded, and `reply` contains its reply.
         Replied = "replied",
-        /// The service has settled the event without a reply.
+        /// The service settled the event without replying.
         NoReply = "no_reply",
-        /// The service has given the event up, and `error` says why.
+        /// The service dead-lettered the event. `error` says why.
         DeadLetter = "dead_letter",
         /// The work that the request started, such as a workflow run, failed. `error` says why.
         Failed = "failed",
-        /// The handler has taken a ticket, and no handler has answered it before its deadline.
+        /// The handler took a ticket, and no handler answered it before the deadline.
         Expired = "expired",
-        /// The event was cancelled before the service had settled it.
+        /// The event was cancelled before the service settled it.
         Cancelled = "cancelled",
-        /// The request has no answer yet. Wait again by its offset and its id.
+        /// There is no reply yet. Wait again, using the request's offset and ID.
         Pending = "pending",
-        /// The answer is no longer kept, or the first event with this id was no request of this caller to this service.
+        /// The reply is no longer retained, or the first event with this ID was not a request from this caller to this
+        /// service.
         Unavailable = "unavailable",
     }
 }
 
-/// The result of a publish. One event has `id`, and `offset` or `deliver_at`. Several events have `count`, and
-/// `first_offset` unless they are scheduled.
+/// The result of a publish. A single event returns `id`, and either `offset` or `deliver_at`. A batch returns `count`,
+/// and `first_offset` unless the events are scheduled.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PublishedInfo {
@@ -110,22 +113,22 @@ pub struct PublishedInfo {
     pub topic: String,
     #[serde(flatten)]
     pub result: EventResult,
-    /// The offset of the first event, or of its original.
+    /// The first event's offset, or the original's offset if it is a duplicate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_offset: Option<u64>,
-    /// The events of the request, including duplicates.
+    /// The number of events in the request, including duplicates.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
-    /// The result of each event. Absent unless the request has a duplicate.
+    /// Each event's result. Absent unless the request contains a duplicate.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub events: Vec<EventResult>,
-    /// The types that no service handles. Absent if there are none.
+    /// Warnings about types that no service handles. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// The outcome of the request; absent unless the request has `reply_from`.
+    /// The request's outcome. Absent unless `reply_from` was set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outcome: Option<RequestOutcome>,
-    /// The reply of the handler: any JSON value, also `null`. Absent unless the outcome is `replied`.
+    /// The handler's reply: any JSON value, including `null`. Absent unless the outcome is `replied`.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     pub reply: Option<Box<RawValue>>,
@@ -144,12 +147,13 @@ pub struct EventResult {
     pub offset: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deliver_at: Option<String>,
-    /// The topic had this id already, and `offset` or `deliver_at` belongs to the original. Absent if it is false.
+    /// Whether the topic already had this ID, in which case `offset` or `deliver_at` refers to the original. Absent if
+    /// false.
     #[serde(rename = "duplicate", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_duplicate: bool,
 }
 
-/// The names and values of the headers of an event. A list, because a name can repeat and the order is kept.
+/// An event's header names and values. It is a list, because names can repeat and their order is preserved.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct HeaderPairs<'a>(pub Vec<(Text<'a>, Text<'a>)>);
 
@@ -171,7 +175,7 @@ impl<'de: 'a, 'a> Visitor<'de> for HeaderPairs<'a> {
     }
 }
 
-/// A text that borrows from the body unless it has escapes. (`Option<Cow<str>>` always copies.)
+/// A string that borrows from the body unless it contains escapes. (`Option<Cow<str>>` always copies.)
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Text<'a>(pub Cow<'a, str>);
 

@@ -19,29 +19,29 @@ use crate::{
 // The gateway searches the table from the top, so the routes of publishers and consumers come first.
 routes! {
     "events" {
-        /// Publish an event. The route also takes one event per line as `application/x-ndjson`, and CloudEvents 1.0 as
-        /// `application/cloudevents+json` or `application/cloudevents-batch+json`. A request with the header
-        /// `ce-specversion` is a CloudEvent in binary mode, with any content type. With `reply_from`, the status is 200
-        /// with the answer of that service, or 202 if the event is stored and has no answer yet. The header `location`
-        /// then says where to wait for it. A retry after an unknown outcome should have the header `tidings-retry-age-ms`.
+        /// Publish an event. The route also accepts one event per line as `application/x-ndjson`, and CloudEvents 1.0
+        /// as `application/cloudevents+json` or `application/cloudevents-batch+json`. A request with a `ce-specversion`
+        /// header is a binary-mode CloudEvent, with any content type. With `reply_from`, the route returns 200 with
+        /// that service's reply, or 202 if the event is stored but not answered yet. The `location` header then gives
+        /// the URL to wait on. When you retry after an unknown outcome, send the `tidings-retry-age-ms` header.
         Publish(topic) = POST "/v1/topics/{topic}/events" for Publisher,
             query PublishQuery, body EventBody<'_> => 200 | 201 | 202, json PublishedInfo;
-        /// Wait for the answer to a stored request of the same caller, without publishing it again. The status is 202 if
-        /// the request has no answer yet.
+        /// Wait for the reply to a request that you published earlier, without publishing it again. Returns 202 if
+        /// there is no reply yet.
         WaitForReply(topic, offset) = GET "/v1/topics/{topic}/events/{offset}/reply" for Publisher,
             query ReplyQuery => 200 | 202, json PublishedInfo;
-        /// Read a page of events, or search from the newest event back. The header `accept` can ask for
-        /// `application/x-ndjson` or `application/cloudevents-batch+json` instead.
+        /// Read a page of events, or search backward from the newest event. Set the `accept` header to
+        /// `application/x-ndjson` or `application/cloudevents-batch+json` for those formats.
         ReadEvents(topic) = GET "/v1/topics/{topic}/events" for TopicReader, query PageQuery => 200, json EventPage;
         /// Show how each service handled the event at an offset.
         ShowEventAt(topic, offset) = GET "/v1/topics/{topic}/events/{offset}" for Viewer,
             query HistoryQuery => 200, json DeliveryHistoryInfo;
-        /// Show the results of several events in each service, for a list of events.
+        /// Show each service's result for several events at once.
         ListResults(topic) = GET "/v1/topics/{topic}/results" for Viewer,
             query ResultsQuery => 200, json Vec<EventResultsInfo>;
         /// Find an event, and show how each service handled it.
         ShowEvent(id) = GET "/v1/events/{id}" for Viewer, query IdQuery => 200, json DeliveryHistoryInfo;
-        /// Follow an event or a key through all services. Give `id` with or without `topic`, or `key`, or `topic` and
+        /// Trace an event or a key through all services. Pass `id` (optionally with `topic`), or `key`, or `topic` and
         /// `offset`.
         ShowChain() = GET "/v1/chain" for Viewer, query ChainQuery => 200, json ChainInfo;
         /// Export the state for a backup. Only this version of `tidings backup` reads the format.
@@ -52,55 +52,55 @@ routes! {
         ExportRows() = GET "/v1/backup/rows" for Admin, query ExportRowsQuery => 200, raw BINARY;
         /// Export log entries for a backup. Only this version of `tidings backup` reads the format.
         ExportEntries() = GET "/v1/backup/entries" for Admin, query ExportEntriesQuery => 200, raw BINARY;
-        /// Export the erasures and revocations, which a restore of an older backup applies. A restore reads the
-        /// response from a file whose name ends in `.export`.
+        /// Export the erasures and revocations to apply when restoring an older backup. A restore reads the response
+        /// from a file whose name ends in `.export`.
         ExportRetractions() = GET "/v1/backup/retractions" for Admin => 200, raw BINARY;
-        /// Report that a backup is complete, which sets this node's metric `tidings_backup_timestamp_seconds`.
+        /// Report a completed backup, which sets this node's `tidings_backup_timestamp_seconds` metric.
         RecordBackup() = POST "/v1/backup/completions" for Admin, body Empty => 200, json EmptyResult;
         /// List the next scheduled events.
         ListScheduled() = GET "/v1/scheduled" for Viewer, query ScheduledQuery => 200, json ScheduledList;
-        /// Cancel a scheduled event. An id of several topics or sources is refused. A credential finds only the events
-        /// that it has scheduled itself, unless it is a team that names a topic which it owns.
+        /// Cancel a scheduled event. An ID that matches several topics or sources is rejected. A credential only finds
+        /// events that it scheduled itself, unless it has the `team` role and names a topic that it owns.
         CancelScheduled(id) = DELETE "/v1/scheduled/{id}" for Credential, query CancelQuery => 200, json CancelInfo;
     }
     "consumers" {
-        /// Wait for events of a service, which is created if it does not exist.
+        /// Wait for a service's events, creating the service if it does not exist.
         Lease(service) = POST "/v1/services/{service}/lease" for Consumer, body LeaseRequest => 200, json LeaseInfo;
-        /// Report outcomes, and extend the leases of running events. The status is 410 if all of the tokens are stale.
+        /// Report outcomes, and extend the leases of running events. Returns 410 if all tokens are stale.
         Report(service) = POST "/v1/services/{service}/report" for Consumer, body ReportRequest => 200, json ReportResultInfo;
-        /// Read the recorded steps of a leased event before its first step, and extend the lease. The later events of its
-        /// run count as released.
+        /// Read a leased event's recorded steps before running its first step, and extend the lease. Later events in
+        /// the same run count as released.
         OpenSteps(service) = POST "/v1/services/{service}/steps/open" for Consumer,
             body OpenStepsRequest => 200, json OpenStepsInfo;
-        /// Commit the result of a step of a leased event, and extend the lease.
+        /// Commit a step result for a leased event, and extend the lease.
         RecordStep(service) = POST "/v1/services/{service}/steps" for Consumer,
             body RecordStepRequest => 200, json RecordedStepInfo;
-        /// Read a page of the answers for which an event of the type `tidings.answers.TYPE` stands. 404 if the ask has not
-        /// ended, or is gone.
+        /// Read a page of the answers behind a `tidings.answers.TYPE` event. Returns 404 if the ask is still open or no
+        /// longer exists.
         ReadAnswers(service, ask) = GET "/v1/services/{service}/asks/{ask}/answers" for KeyReader,
             query AnswerPageQuery => 200, json AnswerPage;
-        /// Say that a client drains, or has stopped.
+        /// Report that a client is draining or has stopped.
         StopClient(client) = POST "/v1/clients/{client}" for Credential, body StopClientRequest => 200, json EmptyResult;
     }
     "socket" {
-        /// Open a WebSocket with the subprotocol `tidings.v1`, which carries concurrent requests and pushed events.
-        /// docs/reference/http.md describes its messages. A request that is no such upgrade gets the status 426.
+        /// Open a WebSocket with the `tidings.v1` subprotocol, which carries concurrent requests and pushed events.
+        /// docs/reference/http.md describes its messages. Any request other than this upgrade returns 426.
         OpenSocket() = GET "/v1/socket" for Credential => 101;
     }
     "topics" {
         /// List the topics.
         ListTopics() = GET "/v1/topics" for Viewer => 200, json Vec<TopicInfo>;
-        /// Create a topic. The status is 200 if the topic existed. A credential must be allowed to publish to it, and
-        /// learns nothing of its other users.
+        /// Create a topic. Returns 200 if it already exists. A credential must be allowed to publish to the topic, and
+        /// cannot see who else uses it.
         CreateTopic() = POST "/v1/topics" for Credential, body NewTopic => 200 | 201, json TopicInfo;
         /// Show a topic.
         ShowTopic(topic) = GET "/v1/topics/{topic}" for Viewer => 200, json TopicInfo;
-        /// Change the retention of a topic. Settings that are missing stay as they are.
+        /// Change a topic's retention. Omitted settings are left unchanged.
         ChangeTopic(topic) = PUT "/v1/topics/{topic}" for TopicOwner,
             query DryRunQuery, body TopicSettings => 200, json TopicChangeInfo;
-        /// Remove a topic with its events.
+        /// Remove a topic and its events.
         RemoveTopic(topic) = DELETE "/v1/topics/{topic}" for TopicOwner, query DryRunQuery => 200, json RemovedTopicInfo;
-        /// Give up corrupted events of which no node has a good copy. They become gaps for all services.
+        /// Give up on corrupted events that no node has a good copy of. They become gaps for all services.
         GiveUpEvents(topic) = POST "/v1/topics/{topic}/give-up" for Admin, body LostEvents => 200, json GivenUpEvents;
     }
     "services" {
@@ -108,11 +108,11 @@ routes! {
         ListServices() = GET "/v1/services" for Viewer => 200, json Vec<ServiceInfo>;
         /// Show a service with its backlog.
         ShowService(service) = GET "/v1/services/{service}" for Member => 200, json ServiceInfo;
-        /// Wait up to 3 s until the service has settled an event. The status is 409 if it has not.
+        /// Wait up to 3 s for the service to settle an event. Returns 409 if the event is still unsettled.
         WaitUntilSettled(service) = GET "/v1/services/{service}/settled" for Member, query SettledQuery => 200, json EmptyResult;
-        /// Change the limits of a service. Limits that are missing stay as they are, and a lower limit deletes nothing.
+        /// Change a service's limits. Omitted limits are left unchanged, and lowering a limit deletes nothing.
         ChangeService(service) = PUT "/v1/services/{service}" for ServiceOwner, body ServiceLimits => 200, json ServiceInfo;
-        /// Remove a service with its positions and dead letters.
+        /// Remove a service, including its positions and dead letters.
         RemoveService(service) = DELETE "/v1/services/{service}" for ServiceOwner, query RemoveServiceQuery => 200, json RemovedServiceInfo;
         /// Rename a stopped service. It keeps its positions, state, timers, dead letters and open requests.
         RenameService(service) = POST "/v1/services/{service}/rename" for Admin, body RenameRequest => 200, json ServiceInfo;
@@ -120,33 +120,36 @@ routes! {
         PauseService(service) = POST "/v1/services/{service}/pause" for ServiceOwner, body PauseRequest => 200, json ServiceInfo;
         /// Resume delivery to a service, in all cells.
         ResumeService(service) = POST "/v1/services/{service}/resume" for ServiceOwner, body PauseRequest => 200, json ServiceInfo;
-        /// Move the position of a service on a topic.
+        /// Move a service's position on a topic.
         Seek(service) = POST "/v1/services/{service}/seek" for ServiceOwner, body SeekRequest => 200, json SeekInfo;
-        /// Make a service stop reading a topic, or a pattern such as `orders.*`, that none of its members handles.
+        /// Unsubscribe a service from a topic, or a pattern such as `orders.*`, that none of its nodes or instances
+        /// handles.
         Unsubscribe(service, topic) = DELETE "/v1/services/{service}/topics/{topic}" for ServiceOwner,
             query DryRunQuery => 200, json RemovedSubscriptionInfo;
         /// Make a service forget an event type.
         ForgetType(service) = POST "/v1/services/{service}/forget" for ServiceOwner, body ForgetRequest => 200, json ForgetInfo;
-        /// List the events that run, wait, have failed or are done.
+        /// List running, waiting, failed and completed events.
         ListWork(service) = GET "/v1/services/{service}/work" for Viewer, query WorkQuery => 200, json WorkList;
-        /// List the events that are retried.
+        /// List the events that are being retried.
         ListRetrying(service) = GET "/v1/services/{service}/retrying" for Viewer => 200, json RetryingList;
-        /// Cancel an event, or the unsettled events of a key. Operators of the service can cancel any event. Other
-        /// credentials reach the events of cancellable handlers, in the topics that they publish or consume in the service.
+        /// Cancel an event, or a key's unsettled events. The service's operators can cancel any event. Other
+        /// credentials can only cancel events with cancellable handlers, in topics that they publish to or consume in
+        /// this service.
         CancelEvents(service) = POST "/v1/services/{service}/cancellations" for Credential,
             body CancellationRequest => 200, json CancelledInfo;
         /// Retry events now.
         Retry(service) = POST "/v1/services/{service}/retry" for ServiceOwner, body RetryRequest => 200, json RetryInfo;
     }
     "state" {
-        /// Show the state and the timers of a key.
+        /// Show a key's state and timers.
         ShowState(service) = GET "/v1/services/{service}/state" for KeyReader, query ReadStateQuery => 200, json KeyStateInfo;
-        /// Replace the state of a key, and keep its timers.
+        /// Replace a key's state, keeping its timers.
         SetState(service) = PUT "/v1/services/{service}/state" for ServiceOwner,
             query KeyQuery, body NewState => 200, json StateEditInfo;
-        /// Remove the state and the timers of a key.
+        /// Remove a key's state and timers.
         RemoveState(service) = DELETE "/v1/services/{service}/state" for ServiceOwner, query KeyQuery => 200, json StateEditInfo;
-        /// Read entries in a map of a key. The request changes nothing, and is a POST only because its names need a body.
+        /// Read entries from one of a key's maps. The request is read-only, and is a POST only because the entry names
+        /// need a body.
         ReadEntries(service) = POST "/v1/services/{service}/state/entries" for KeyReader,
             body EntriesRequest => 200, json EntryPage;
         /// List keys with their states.
@@ -155,7 +158,7 @@ routes! {
         /// List the timers that have not fired.
         ListTimers(service) = GET "/v1/services/{service}/state/timers" for ServiceReader,
             query KeyPageQuery => 200, json TimerPage;
-        /// Delete all state and dead letters of a service, and deliver all retained events again.
+        /// Delete all of a service's state and dead letters, and redeliver all retained events.
         ResetState(service) = POST "/v1/services/{service}/state/reset" for ServiceOwner,
             body ResetRequest => 200, json ResetInfo;
     }
@@ -173,12 +176,12 @@ routes! {
             body RunSelector => 200, json ResumedRunInfo;
     }
     "dead letters" {
-        /// Make an event a dead letter at once.
+        /// Dead-letter an event immediately.
         AddDeadLetter(service) = POST "/v1/services/{service}/dead-letter" for ServiceOwner,
             body DeadLetterRequest => 200, json DeadLetterInfo;
         /// List the dead letters of all services.
         ListDeadLetters() = GET "/v1/dead" for Viewer, query DeadLetterQuery => 200, json DeadLetterList;
-        /// List the dead letters of a service.
+        /// List a service's dead letters.
         ListServiceDeadLetters(service) = GET "/v1/services/{service}/dead" for Viewer,
             query DeadLetterQuery => 200, json DeadLetterList;
         /// Show a dead letter.
@@ -187,7 +190,7 @@ routes! {
         /// Replace the payload for the next redrive.
         EditDeadLetter(service, topic, offset) = PUT "/v1/services/{service}/dead/{topic}/{offset}" for ServiceOwner,
             body NewPayload => 200, json DeadLetterInfo;
-        /// Deliver dead letters again.
+        /// Redeliver dead letters.
         Redrive(service) = POST "/v1/services/{service}/dead/redrive" for ServiceOwner,
             body SelectionRequest => 200, json RedriveInfo;
         /// Delete dead letters.
@@ -195,10 +198,10 @@ routes! {
             body SelectionRequest => 200, json DiscardInfo;
     }
     "erasures" {
-        /// Erase the events, dead letters, scheduled events, replies and state of keys. While the status is 202, send
-        /// the request again with the `cursor` of the response. Repeating an erasure is harmless.
+        /// Erase the events, dead letters, scheduled events, replies and state of the given keys. While the route
+        /// returns 202, repeat the request with the response's `cursor`. Erasure is idempotent.
         Erase() = POST "/v1/erasures" for Admin, body EraseRequest => 200 | 202, json EraseInfo;
-        /// List the erasures whose bytes some node has not wiped yet.
+        /// List the erasures that are not yet wiped from every node's disk.
         ListErasures() = GET "/v1/erasures" for Viewer, query ErasureQuery => 200, json ErasureList;
     }
     "supervisors" {
@@ -218,7 +221,7 @@ routes! {
         ListSchedules() = GET "/v1/schedules" for Viewer => 200, json Vec<ScheduleInfo>;
         /// Show a cron schedule with its next due times.
         ShowSchedule(name) = GET "/v1/schedules/{name}" for Viewer => 200, json ScheduleInfo;
-        /// Create or change a cron schedule. Repeating the request changes nothing.
+        /// Create or update a cron schedule. The request is idempotent.
         SetSchedule(name) = PUT "/v1/schedules/{name}" for Admin, body NewSchedule => 200, json ScheduleInfo;
         /// Remove a cron schedule that no running service declares.
         RemoveSchedule(name) = DELETE "/v1/schedules/{name}" for Admin => 200, json ScheduleInfo;
@@ -226,7 +229,7 @@ routes! {
         RunSchedule(name) = POST "/v1/schedules/{name}/run" for Admin, body Empty => 200, json ScheduleInfo;
     }
     "credentials" {
-        /// Show the name, the role and the permissions of the caller.
+        /// Show the caller's name, role and permissions.
         ShowCaller() = GET "/v1/whoami" for Credential => 200, json CallerInfo;
         /// List the credentials, without secrets.
         ListCredentials() = GET "/v1/credentials" for Admin => 200, json Vec<CredentialInfo>;
@@ -236,90 +239,90 @@ routes! {
         ShowCredential(name) = GET "/v1/credentials/{name}" for Admin => 200, json CredentialInfo;
         /// Revoke a credential.
         RevokeCredential(name) = DELETE "/v1/credentials/{name}" for Admin => 200, json CredentialInfo;
-        /// Replace the permissions of a credential.
+        /// Replace a credential's permissions.
         SetPermissions(name) = PUT "/v1/credentials/{name}/permissions" for Admin,
             body NewPermissions => 200, json CredentialInfo;
-        /// Set or lift the expiry of a credential, and keep its secret.
+        /// Set or remove a credential's expiry, keeping its secret.
         SetExpiry(name) = PUT "/v1/credentials/{name}/expiry" for Admin, body NewExpiry => 200, json CredentialInfo;
-        /// Make a new secret. A credential that expires gets its whole lifetime again.
+        /// Generate a new secret. If the credential expires, its lifetime starts over.
         RotateCredential(name) = POST "/v1/credentials/{name}/rotate" for Admin,
             body RotateRequest => 200, json IssuedCredential;
     }
     "schemas" {
         /// List the event types of all topics, with their schemas.
         ListSchemas() = GET "/v1/schemas" for Viewer => 200, json Vec<TopicTypesInfo>;
-        /// Show the event types of a topic, with their schemas.
+        /// Show a topic's event types and their schemas.
         ShowSchemas(topic) = GET "/v1/topics/{topic}/schemas" for Viewer => 200, json TopicTypesInfo;
-        /// Register a JSON Schema as the newest version of the caller or of a service. A credential must be allowed to
+        /// Register a JSON Schema as the caller's or a service's latest version. A credential must be allowed to
         /// publish to the topic, or to read it in that service.
         RegisterSchema(topic, r#type) = PUT "/v1/topics/{topic}/schemas/{type}" for Credential,
             query RegisterQuery, body JsonSchema => 200, json RegistrationInfo;
-        /// Remove schemas of an event type, in all cells.
+        /// Remove an event type's schemas, in all cells.
         RemoveSchemas(topic, r#type) = DELETE "/v1/topics/{topic}/schemas/{type}" for TopicOwner,
             query RemoveSchemasQuery => 200, json RemovedSchemasInfo;
-        /// Get the AsyncAPI 3 document of the topics, types and services.
+        /// Get the AsyncAPI 3 document that describes the topics, types and services.
         DescribeEvents() = GET "/v1/asyncapi" for Viewer => 200, json Value;
     }
     "cluster" {
-        /// Show the status of this node and of the cluster.
+        /// Show the status of this node and the cluster.
         ShowStatus() = GET "/v1/status" for Viewer => 200, json StatusInfo;
-        /// Stream an overview once a second, as server-sent events. An event named `tick` has a whole `Overview`. In the
-        /// lists of an event named `changes`, `[start, end]` repeats rows of the previous overview, and `[index, fields]`
-        /// changes one of its rows.
+        /// Stream an overview once a second, as server-sent events. A `tick` event contains a full `Overview`. In the
+        /// lists of a `changes` event, `[start, end]` repeats rows from the previous overview, and `[index, fields]`
+        /// updates one of its rows.
         Watch() = GET "/v1/live" for Viewer => 200, raw "text/event-stream";
         /// List the nodes.
         ListNodes() = GET "/v1/nodes" for Viewer => 200, json Vec<NodeInfo>;
-        /// Let a node finish its events and hand over.
+        /// Drain a node, so that it finishes its events and hands over its work.
         DrainNode(node) = POST "/v1/nodes/{node}/drain" for Admin, body Empty => 202, json NodeChangeInfo;
-        /// Remove nodes for good.
+        /// Remove nodes permanently.
         RemoveNodes() = POST "/v1/nodes/remove" for Admin, body NodeRemoval => 200, json NodeChangeInfo;
-        /// Stop waiting for nodes that are lost.
+        /// Stop waiting for lost nodes.
         ContinueWithout() = POST "/v1/nodes/continue-without" for Admin, body LostNodes => 200, json NodeChangeInfo;
-        /// Show the rates of the last hour.
+        /// Show rates for the last hour.
         ShowHistory() = GET "/v1/history" for Viewer => 200, json HistoryInfo;
-        /// List the newest incidents.
+        /// List recent incidents.
         ListIncidents() = GET "/v1/incidents" for Viewer => 200, json Vec<IncidentInfo>;
         /// Explain an error code.
         ExplainCode(code) = GET "/v1/problems/{code}" for Credential => 200, json ErrorCodeInfo;
-        /// Get the OpenAPI document of this API.
+        /// Get this API's OpenAPI document.
         DescribeApi() = GET "/v1/openapi.json" for Credential => 200, json Value;
     }
     "cells" {
-        /// List all cells with their partitions, backlogs and problems. 404 if the cluster is no cell.
+        /// List all cells with their partitions, backlogs and problems. Returns 404 if the cluster is not a cell.
         ListCells() = GET "/v1/cells" for Viewer => 200, json CellList;
-        /// Move partitions to a cell. While the status is 202, repeat the request: that shows the progress, and begins
-        /// the move of the next cell. Repeating it is harmless.
+        /// Move partitions to a cell. While the route returns 202, repeat the request to see progress and start the
+        /// next cell's move. The request is safe to repeat.
         MovePartitions() = POST "/v1/cells/moves" for Admin, body MoveRequest => 200 | 202, json MovesInfo;
-        /// Abort the moves of all cells, and list them. A move whose hand-over has begun refuses that. If the
-        /// sender of a move does not answer, its receiver ends the move.
+        /// Abort the moves in all cells, and list them. A move cannot be aborted once its handover has begun. If the
+        /// sending cell does not respond, the receiving cell ends the move.
         AbortMoves() = POST "/v1/cells/moves/abort" for Admin, body Empty => 200, json Vec<MoveInfo>;
-        /// Retire a cell that owns no partition and has nothing left, so that no other cell waits for it. Repeating it is
-        /// harmless.
+        /// Retire a cell that owns no partitions and has nothing left, so that other cells stop waiting for it. The
+        /// request is safe to repeat.
         RetireCell() = POST "/v1/cells/retire" for Admin, body RetireRequest => 200, json RetirementInfo;
     }
     "tests" {
-        /// Skip time, and wait until the events that become due are settled. Only a node of `tidings serve --test`
-        /// allows this.
+        /// Advance the clock, and wait until the events that become due are settled. Only available on a node started
+        /// with `tidings serve --test`.
         AdvanceTime() = POST "/v1/test/advance" for Admin, body AdvanceRequest => 200, json AdvanceInfo;
     }
     // Orchestrators and load balancers send their probes without a token.
     "monitoring" {
-        /// Fail if only a new process can help.
+        /// Fail if the process needs a restart to recover.
         Livez() = GET "/livez" for Public => 200, raw "text/plain";
         /// Succeed once the node has read its log.
         Startupz() = GET "/startupz" for Public => 200, raw "text/plain";
-        /// Say whether the process accepts work.
+        /// Report whether the process accepts work.
         Readyz() = GET "/readyz" for Public, query ReadyQuery => 200, raw "text/plain";
-        /// Get the metrics of the process.
+        /// Get the process's metrics.
         Metrics() = GET "/metrics" for Metrics => 200, raw "application/openmetrics-text";
     }
     // These files contain no data, and a browser cannot send a token with its first request.
     "dashboard" {
         /// Redirect to the dashboard.
         ToDashboard() = GET "/ui" for Public => 307, raw "text/plain";
-        /// Get the page of the dashboard.
+        /// Get the dashboard page.
         Dashboard() = GET "/ui/" for Public => 200, raw "text/html";
-        /// Get a file of the dashboard.
+        /// Get a dashboard asset.
         DashboardFile(file) = GET "/ui/{file}" for Public => 200, raw "*/*";
     }
 }

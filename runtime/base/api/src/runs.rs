@@ -11,13 +11,13 @@ use crate::progress::ProgressInfo;
 open_enum! {
     /// Where a workflow run stands. `completed`, `failed` and `cancelled` are final.
     pub enum RunStatus {
-        /// It has not begun, because it waits for its service to run, or for its key's earlier events or runs.
+        /// It has not started: it is waiting for its service to run, or for its key's earlier events or runs.
         Queued = "queued",
         /// Its function is running, or is about to once a worker is free.
         Running = "running",
-        /// It sleeps, or waits for a signal or for replies, and holds no worker.
+        /// It is sleeping, or waiting for a signal or replies, and holds no worker.
         Waiting = "waiting",
-        /// Its latest attempt failed, and another one follows.
+        /// Its latest attempt failed, and it will be retried.
         Retrying = "retrying",
         /// It cannot continue until an operator resumes or cancels it.
         Paused = "paused",
@@ -89,7 +89,7 @@ pub struct RunPageQuery {
     pub status: Option<String>,
     /// Only the runs of the workflow with this start event type.
     pub workflow: Option<String>,
-    /// Only keys that start with this text.
+    /// Only keys with this prefix.
     #[serde(default)]
     pub prefix: String,
     /// Only this key.
@@ -97,7 +97,7 @@ pub struct RunPageQuery {
     /// The `cursor` of the previous page.
     #[serde(default)]
     pub cursor: String,
-    /// The most runs on the page. The default is 100.
+    /// The page size. The default is 100.
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1000))]
     pub limit: Option<usize>,
 }
@@ -118,10 +118,10 @@ pub struct RunPage {
     pub is_partial: bool,
     /// The node's time.
     pub now_ms: u64,
-    /// The cell's number, if the cluster is one. The list then has only that cell's keys.
+    /// The cell's number, if the cluster is a cell. The list then contains only that cell's keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cell: Option<u16>,
-    /// The cursor that continues the list. `None` on the last page.
+    /// The cursor for the next page. `None` on the last page.
     pub cursor: Option<String>,
 }
 
@@ -187,10 +187,10 @@ pub struct RunWaitInfo {
     /// The end of a sleep, or the timeout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until_ms: Option<u64>,
-    /// The event types that it receives, or the request types that it has asked.
+    /// The event types that it is waiting to receive, or the request types that it sent.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub types: Vec<String>,
-    /// The service that it has asked.
+    /// The service that it asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
 }
@@ -242,7 +242,7 @@ pub struct RunDetail {
     pub now_ms: u64,
     /// To signal only this run, publish an event with its key, and with this value in the header `workflowrun`.
     pub token: String,
-    /// How often it has called `continue_as_new`, which begins a new timeline.
+    /// How many times it has called `continue_as_new`, which starts a new timeline.
     pub generation: u64,
     /// The start event's payload, or the argument of the latest `continue_as_new`. Absent above 256 KiB.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
@@ -254,9 +254,9 @@ pub struct RunDetail {
     pub result: Option<Box<RawValue>>,
     /// Its operations, oldest first, including its open wait and its unfinished steps.
     pub timeline: Vec<OperationInfo>,
-    /// How many earlier operations are left out. A timeline has the latest 1,000 from before the run's last wait.
+    /// How many earlier operations are omitted. A timeline shows the latest 1,000 from before the run's last wait.
     pub omitted_operations: u64,
-    /// The oldest 100 signals that wait for a `receive`.
+    /// The oldest 100 signals that are waiting for a `receive`.
     pub signals: Vec<BufferedSignalInfo>,
     /// The signal types that its workflow accepts.
     pub receives: Vec<SignalTypeInfo>,
@@ -276,7 +276,7 @@ pub struct OperationInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub value: Option<Box<RawValue>>,
-    /// The size of a value that is left out. A timeline shows its latest 256 KiB of values.
+    /// The size of an omitted value. A timeline shows its latest 256 KiB of values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub omitted_bytes: Option<u64>,
     /// A step's final or latest failure.
@@ -325,7 +325,7 @@ pub struct RunResultQuery {
     pub key: String,
     /// The start event's ID.
     pub id: String,
-    /// How long to wait for the run to finish. The default is 0, and a larger value than 30,000 counts as 30,000.
+    /// How long to wait for the run to finish. The default is 0, and values are capped at 30,000.
     pub wait_ms: Option<u64>,
 }
 
@@ -338,7 +338,7 @@ pub struct RunResultInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub result: Option<Box<RawValue>>,
-    /// Why it failed or was cancelled. Those who may read the service's state also see why it is retrying or paused.
+    /// Why it failed or was cancelled. Callers that may read the service's state also see why it is retrying or paused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }

@@ -8,16 +8,16 @@ use serde_json::value::RawValue;
 
 use crate::open_enum::open_enum;
 
-/// The event types of a topic, and the services on both sides of it.
+/// A topic's event types, and the services that publish and read it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TopicTypesInfo {
     pub topic: String,
-    /// The owners of publishers' schemas, and the publishers that the running nodes have seen.
+    /// The owners of publisher schemas, and the publishers that the running nodes have seen.
     pub publishers: Vec<String>,
     /// The services that read the topic. A broadcast service appears once.
     pub consumers: Vec<String>,
-    /// The event types of the topic, by name. A type without a schema is missing if all its services read several topics.
+    /// The topic's event types, by name. A type without a schema is omitted if all its services read several topics.
     pub types: Vec<TopicTypeInfo>,
 }
 
@@ -27,9 +27,9 @@ pub struct TopicTypesInfo {
 pub struct TopicTypeInfo {
     #[serde(rename = "type")]
     pub event_type: String,
-    /// The consumers of the topic that handle this type.
+    /// The services that handle this type on the topic.
     pub consumers: Vec<String>,
-    /// The registered schemas of the type, the newest first.
+    /// The type's registered schemas, newest first.
     pub schemas: Vec<SchemaInfo>,
 }
 
@@ -40,19 +40,19 @@ pub struct SchemaInfo {
     pub role: SchemaRole,
     /// The name of a service or a credential, or `http` for operators.
     pub owner: String,
-    /// Whether it is the version that its owner has registered last.
+    /// Whether it is its owner's most recently registered version.
     pub is_newest: bool,
-    /// Whether it is among the schemas of which one must accept an event.
+    /// Whether it is enforced. An event must match at least one enforced schema.
     pub is_enforced: bool,
-    /// A JSON Pointer to the field of the payload that has the event's key. The pointers of a key with several fields
-    /// are separated by a comma and a space.
+    /// A JSON Pointer to the payload field that holds the event's key. For a composite key, the pointers are separated
+    /// by a comma and a space.
     pub key: Option<String>,
     /// The JSON Schema; `null` if the registered text is not JSON.
     pub schema: Value,
 }
 
 open_enum! {
-    /// The side of a topic from which a schema comes.
+    /// Whether a schema comes from a topic's publishing or reading side.
     pub enum SchemaRole {
         Publisher = "publisher",
         Consumer = "consumer",
@@ -71,7 +71,7 @@ pub struct JsonSchema(pub Box<RawValue>);
 pub struct RegisterQuery {
     /// The schema describes the events that this service can decode.
     pub service: Option<String>,
-    /// Registers it in all cells. A service leaves this out, so that it can start while another cell is down.
+    /// Registers the schema in all cells. Services omit this, so that they can start while another cell is down.
     #[serde(default)]
     pub all_cells: bool,
 }
@@ -84,15 +84,15 @@ pub struct RegistrationInfo {
     pub topic: String,
     #[serde(rename = "type")]
     pub kind: String,
-    /// The parts of the schema that are not checked, or that may refuse later events. Absent if there are none.
+    /// The parts of the schema that are not checked, or that may reject later events. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// The cells in which it was registered. Absent if the cluster is no cell.
+    /// The cells in which it was registered. Absent if the cluster is not a cell.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cells: Vec<u16>,
 }
 
-/// Selects among the schemas of an event type.
+/// Selects among an event type's schemas.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -102,25 +102,25 @@ pub struct RemoveSchemasQuery {
     /// Each owner keeps its newest version.
     #[serde(default)]
     pub keep_newest: bool,
-    /// Only in the asked cell.
+    /// Applies only to the cell that receives the request.
     #[serde(default)]
     pub this_cell: bool,
 }
 
-/// The result of a removal of schemas.
+/// The result of removing schemas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RemovedSchemasInfo {
-    /// The number of removed versions, of all cells together.
+    /// The number of versions removed, across all cells.
     pub removed: u32,
 }
 
-/// A wrong field of an event, in the form of the example in section 3 of RFC 9457.
+/// An invalid event field, in the format of the example in section 3 of RFC 9457.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct FieldError {
-    /// `#`, and a JSON Pointer into the event: `#/data/items/0/grams` or `#/key`. For a refused schema, it points into
-    /// that schema.
+    /// `#` followed by a JSON Pointer into the event: `#/data/items/0/grams` or `#/key`. For a rejected schema, it
+    /// points into that schema.
     pub pointer: String,
     /// What is wrong with the field, such as `is required`.
     pub detail: String,

@@ -18,15 +18,15 @@ pub struct ServiceInfo {
     pub name: String,
     /// The name without a broadcast service's process suffix: `users` for `users.n1`.
     pub base_service: String,
-    /// The process that this entry of a broadcast service belongs to: a node (`n1`), an instance (`i7`), or the data directory of
-    /// an instance (`d` and 16 digits).
+    /// For a broadcast service, the process that this entry belongs to: a node (`n1`), an instance (`i7`), or an
+    /// instance's data directory (`d` and 16 digits).
     pub node: Option<String>,
     pub state: ServiceState,
-    /// Whether it runs, and has the problem `failing`.
+    /// Whether it is running and has the `failing` problem.
     pub is_failing: bool,
     /// Why the service is paused, restarting or stopped.
     pub reason: Option<String>,
-    /// In the response to a pause or a resumption, the cells that it has covered. Absent if the cluster is no cell.
+    /// In a pause or resume response, the affected cells. Absent if the cluster is not a cell.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cells: Vec<u16>,
     /// The cause of a pause.
@@ -35,11 +35,11 @@ pub struct ServiceInfo {
     pub state_since: Option<String>,
     /// First attempts that have failed since the last success.
     pub consecutive_failures: u32,
-    /// The error of an event that waits because a system that its handler needs is down.
+    /// The error of an event that is waiting because a system that its handler depends on is down.
     pub unavailable: Option<String>,
-    /// Error text of an event that is retrying.
+    /// The error message of an event that is being retried.
     pub last_error: Option<String>,
-    /// Requests to this service whose handlers have taken a ticket that nobody has answered yet.
+    /// Requests to this service whose handlers took a ticket that is still unanswered.
     pub open_tickets: u64,
     /// Nodes and instances that run its workers.
     pub members: Vec<String>,
@@ -48,44 +48,44 @@ pub struct ServiceInfo {
     pub workers_by_node: Vec<NodeWorkersInfo>,
     /// Restarts of its workers and tasks since their nodes started.
     pub restarts: u64,
-    /// Unsettled events of all subscriptions.
+    /// Unsettled events across all subscriptions.
     pub lag: u64,
     /// Age of the oldest unsettled event, by its publisher's clock.
     pub oldest_unsettled_ms: u64,
-    /// Age of the oldest event that waits, apart from the events behind a long job of their key. It is set only while a
-    /// long job reports progress or records steps, because `oldest_unsettled_ms` is then the age of that job.
+    /// Age of the oldest waiting event, excluding events queued behind a long job with the same key. Set only while a
+    /// long job reports progress or records steps, because `oldest_unsettled_ms` is then that job's age.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest_waiting_ms: Option<u64>,
-    /// Events that a handler finished, over about 10 s, as the leader counts them.
+    /// Events handled per second, over about 10 s, as the leader counts them.
     pub handled_per_second: f64,
     /// The rate of events that a handler skipped, counted like `handled_per_second`.
     pub skipped_per_second: f64,
-    /// The rate of events of types without a handler, counted like `handled_per_second`. They are not part of any other
-    /// figure of handlers.
+    /// The rate of events whose type has no handler, counted like `handled_per_second`. They are excluded from all
+    /// other handler statistics.
     pub ignored_per_second: f64,
     /// Run time of recent successful attempts; `None` if there were none.
     pub handler_ms: Option<HandlerMsInfo>,
-    /// Failed events with another attempt to come.
+    /// Failed events that will be retried.
     pub retrying: u64,
     /// The events among `retrying` that are paused until an operator retries them. Their keys are
     /// blocked.
     pub paused_events: u64,
     pub dead_letters: u64,
-    /// The bytes of the quota that its dead letters and redriven events hold.
+    /// Quota bytes used by its dead letters and redriven events.
     pub dead_letter_bytes: u64,
-    /// The quota of its dead letters, in bytes. When it is used up, further failing events block their keys.
+    /// Its dead-letter quota, in bytes. Once the quota is full, failing events block their keys.
     pub dead_letter_bytes_max: u64,
     /// Redriven events that are not settled yet.
     pub redriven: u64,
     pub subscriptions: Vec<SubscriptionInfo>,
-    /// Its topic patterns, such as `orders.*`. Their present topics are among the subscriptions.
+    /// Its topic patterns, such as `orders.*`. The topics that currently match are listed among the subscriptions.
     pub patterns: Vec<String>,
     /// The topics that its patterns can reach; `None` unless it has patterns.
     pub pattern_scope: Option<PatternScopeInfo>,
-    /// Which keys and tenants wait, and why. `None` while the leader cannot be asked.
+    /// Which keys and tenants are waiting, and why. `None` while the leader is unreachable.
     pub backlog: Option<BacklogInfo>,
-    /// The event types that a version of its service has handled. Their events wait while no running
-    /// node handles or ignores them.
+    /// The event types that any version of the service has handled. Their events wait while no running node handles or
+    /// ignores them.
     pub types: Vec<EventTypeInfo>,
     /// The totals of its keyed state; `None` unless the service is stateful.
     pub keyed_state: Option<KeyedStateInfo>,
@@ -95,7 +95,7 @@ pub struct ServiceInfo {
 }
 
 open_enum! {
-    /// The state of a service. Unless it is paused, this is the state of its healthiest supervisor.
+    /// A service's state. Unless the service is paused, this is the state of its healthiest supervisor.
     pub enum ServiceState {
         Starting = "starting",
         Running = "running",
@@ -104,7 +104,7 @@ open_enum! {
         Draining = "draining",
         Stopped = "stopped",
         Paused = "paused",
-        /// No node or instance that is up has its service.
+        /// No live node or instance runs the service.
         NotRunning = "not_running",
     }
 }
@@ -117,7 +117,7 @@ impl From<&SupervisorState> for ServiceState {
 }
 
 open_enum! {
-    /// The cause of the pause of a service.
+    /// What paused a service.
     pub enum PausedBy {
         Operator = "operator",
         /// The leader cannot read its events.
@@ -125,15 +125,15 @@ open_enum! {
     }
 }
 
-/// How far the topic patterns of a service reach.
+/// Which topics a service's patterns can reach.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PatternScopeInfo {
-    /// The valid credentials with which its service has started.
+    /// The valid credentials that the service has started with.
     pub credentials: Vec<String>,
     /// The parts of the patterns that all of these credentials allow.
     pub allowed: Vec<String>,
-    /// The allowed topics that the service does not read, because of a limit or a quota of subscriptions.
+    /// Allowed topics that the service does not read, because it reached a subscription limit or quota.
     pub topics_without_capacity: u64,
     /// The matching topics that it does not read, because only some of the credentials allow them.
     pub topics_disputed: u64,
@@ -143,14 +143,14 @@ pub struct PatternScopeInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EventTypeInfo {
-    /// The name of the topic, or a pattern.
+    /// The topic name, or a pattern.
     pub topic: String,
     /// The event type, or `*` for a catch-all.
     #[serde(rename = "type")]
     pub kind: String,
     /// The running nodes that have a handler for the type.
     pub handled_by: Vec<String>,
-    /// The running nodes that acknowledge the type without a handler, on purpose.
+    /// The running nodes that deliberately acknowledge the type without a handler.
     pub ignored_by: Vec<String>,
 }
 
@@ -167,36 +167,35 @@ pub struct ForgetInfo {
     pub waiting_keys: u64,
     /// The waiting events of these keys. Only the events of this type are acknowledged unhandled.
     pub waiting_events: u64,
-    /// All unsettled events of the service, including events that the leader has not read.
+    /// All of the service's unsettled events, including those that the leader has not read.
     pub lag: u64,
     /// Everything else that the command discards.
     pub also_discards: Vec<SideEffectInfo>,
-    /// Only counted; nothing was changed.
+    /// Whether this was a dry run, which changed nothing.
     pub dry_run: bool,
 }
 
-/// The workers of a service on one node or instance.
+/// A service's workers on one node or instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeWorkersInfo {
     /// The name of the node or the instance, such as `n2` or `i7`.
     pub node: String,
-    /// The version of the program of an instance; `None` for a node.
+    /// An instance's program version. `None` for a node.
     pub version: Option<String>,
     pub state: WorkersState,
     pub workers: u32,
     /// The number of `workers` that are not stopped or about to restart.
     pub running: u32,
-    /// The number of `running` workers that have an event, as the leader counts them.
+    /// How many `running` workers are handling an event, as the leader counts them.
     pub busy: u32,
     /// The handler that has blocked its thread longest, if the service is `blocked` there or the
     /// handler has exceeded its timeout.
     pub blocked_by: Option<BlockedHandlerInfo>,
-    /// The event types for which the service on that node has failed to decode the last five or
-    /// more events.
+    /// The event types whose last five or more events the service failed to decode on that node.
     pub undecodable: Vec<UndecodableInfo>,
-    /// For how long a broadcast service has been catching up. Meanwhile, the other services of its process take no
-    /// events. Absent if it has caught up.
+    /// How long a broadcast service has been catching up. Meanwhile, the other services in its process receive no
+    /// events. Absent once it has caught up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub catching_up_ms: Option<u64>,
 }
@@ -205,7 +204,7 @@ pub struct NodeWorkersInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BlockedHandlerInfo {
-    /// Such as `worker 3`.
+    /// The worker's name, such as `worker 3`.
     pub worker: String,
     /// The event, as `TOPIC@OFFSET`.
     pub event: String,
@@ -246,11 +245,11 @@ pub struct SubscriptionInfo {
     pub end: Option<u64>,
     /// Number of unsettled events.
     pub lag: u64,
-    /// Failed events with another attempt to come.
+    /// Failed events that will be retried.
     pub retrying: u64,
-    /// Events that retention, compaction or an erasure had removed before the service reached them.
+    /// Events that retention, compaction or an erasure removed before the service reached them.
     pub missing: u64,
-    /// During a replay, the offset below which events that were handled before emit nothing. Otherwise absent.
+    /// During a replay, previously handled events below this offset emit nothing. Otherwise absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub silent_until: Option<u64>,
 }
@@ -280,13 +279,13 @@ pub struct SeekInfo {
     pub discards_dead_letters: u64,
     /// Everything else that the command discards.
     pub also_discards: Vec<SideEffectInfo>,
-    /// Only computed; nothing was changed.
+    /// Whether this was a dry run, which changed nothing.
     pub dry_run: bool,
-    /// The asked cell, to which `from` and `to` belong. Absent if the cluster is no cell.
+    /// The cell that received the request, which `from` and `to` refer to. Absent if the cluster is not a cell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cell: Option<u16>,
-    /// The cells that it has covered. The numbers of events and dead letters are their sums. Absent if it was meant
-    /// only for the asked cell.
+    /// The affected cells. Event and dead-letter counts are summed across them. Absent if the seek applied only to the
+    /// cell that received it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cells: Vec<u16>,
 }
@@ -296,28 +295,28 @@ pub struct SeekInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PauseRequest {
-    /// Only in the asked cell.
+    /// Applies only to the cell that receives the request.
     #[serde(default, deserialize_with = "null_as_default")]
     pub this_cell: bool,
 }
 
-/// The new position of a service on a topic.
+/// A service's new position on a topic.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SeekRequest {
     pub topic: String,
     pub to: SeekPosition,
-    /// Lets a stateful service move backwards: events change its state a second time.
+    /// Lets a stateful service seek backward, so that events are applied to its state a second time.
     #[serde(default, deserialize_with = "null_as_default")]
     pub keep_state: bool,
-    /// Lets events that were handled before emit again. Otherwise their emitted events are left out.
+    /// Lets previously handled events emit again. Otherwise their emitted events are dropped.
     #[serde(default, deserialize_with = "null_as_default")]
     pub emit_again: bool,
-    /// Only in the asked cell. A seek to an offset never covers other cells.
+    /// Applies only to the cell that receives the request. A seek to an offset never affects other cells.
     #[serde(default, deserialize_with = "null_as_default")]
     pub this_cell: bool,
-    /// Only checks, and changes nothing.
+    /// Validates the request without changing anything.
     #[serde(default, deserialize_with = "null_as_default")]
     pub dry_run: bool,
 }
@@ -331,14 +330,14 @@ pub enum SeekPosition {
     Word(String),
 }
 
-/// New limits of a service. Limits that are missing stay as they are.
+/// A service's new limits. Omitted limits are left unchanged.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ServiceLimits {
-    /// The limit of the keyed state: a size such as `10GiB`, or `default` for only the disk quota.
+    /// The keyed state limit: a size such as `10GiB`, or `default` to apply only the disk quota.
     pub state_bytes: Option<String>,
-    /// The quota of dead letters: a size, or `default` for 4 GiB.
+    /// The dead-letter quota: a size, or `default` for 4 GiB.
     pub dead_letter_bytes: Option<String>,
 }
 
@@ -347,34 +346,34 @@ pub struct ServiceLimits {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ForgetRequest {
-    /// The name of the topic or the pattern, as the service shows it. Without it, the type is forgotten for all topics.
+    /// The topic name or pattern, as the service shows it. If omitted, the type is forgotten for all topics.
     pub topic: Option<String>,
     /// The event type, or `*` for a catch-all.
     #[serde(rename = "type")]
     pub kind: String,
-    /// Only checks, and changes nothing.
+    /// Validates the request without changing anything.
     #[serde(default, deserialize_with = "null_as_default")]
     pub dry_run: bool,
 }
 
-/// The new name of a service.
+/// A service's new name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RenameRequest {
-    /// A name that no other service has, or has had before a rename.
+    /// A name that no other service uses, or used before a rename.
     pub name: String,
 }
 
-/// The terms on which a service is removed.
+/// Options for removing a service.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RemoveServiceQuery {
-    /// Allows the removal of a stateful service, with all its state.
+    /// Allows removing a stateful service, along with all its state.
     #[serde(default)]
     pub delete_state: bool,
-    /// Only checks, and changes nothing.
+    /// Validates the request without changing anything.
     #[serde(default)]
     pub dry_run: bool,
 }

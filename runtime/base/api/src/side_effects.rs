@@ -16,7 +16,7 @@ pub struct SideEffectInfo {
 open_enum! {
     /// A kind of data that a command discards.
     pub enum SideEffectKind {
-        /// Counted once for each service that never gets the event.
+        /// Counted once for each service that never receives the event.
         UnhandledEvents = "unhandled_events",
         MapEntries = "map_entries",
         Timers = "timers",

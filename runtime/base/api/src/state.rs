@@ -13,7 +13,7 @@ use crate::open_enum::open_enum;
 use crate::side_effects::SideEffectInfo;
 use crate::text::time_text;
 
-/// The keyed state of a stateful service, in total.
+/// Totals for a stateful service's keyed state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
@@ -22,29 +22,30 @@ pub struct KeyedStateInfo {
     pub keys: u64,
     /// Bytes of these keys, with their states, timers, entries and asks.
     pub bytes: u64,
-    /// The limit that an operator has set for these bytes. The disk quota applies in any case.
+    /// The limit that an operator set for these bytes. The disk quota always applies too.
     pub bytes_max: Option<u64>,
     /// Timers that are set, including expiries and timers whose handler has not succeeded yet.
     pub timers: u64,
-    /// Set while some keys have waited for seconds because the service cannot read their state.
+    /// Set while some keys have been waiting for seconds because the service cannot read their state.
     pub unreadable: Option<UnreadableStateInfo>,
     /// Entries in the maps of all keys.
     pub entries: u64,
-    /// Asks that still wait for answers, in time or late.
+    /// Asks that are still waiting for answers, whether on time or late.
     pub open_asks: u64,
-    /// The part of `bytes` for asks, with their contexts, requests and answers. It does not count towards `bytes_max`.
+    /// The part of `bytes` used by asks, including their contexts, requests and answers. It does not count toward
+    /// `bytes_max`.
     pub ask_bytes: u64,
     /// Whether events are waiting because the state has no capacity for their asks.
     pub has_blocked_asks: bool,
-    /// The memory of its open asks.
+    /// Memory used by its open asks.
     pub ask_memory_bytes: u64,
-    /// The service's quota of the memory for asks. Asks spill to disk at three quarters of it.
+    /// The service's memory quota for asks. Asks spill to disk at 75% of it.
     pub ask_memory_bytes_max: u64,
-    /// Set while the state of a key has reached half of its limit.
+    /// Set while a key's state is at least half the size limit.
     pub large: Option<LargeStateInfo>,
 }
 
-/// A key whose state nears its limit.
+/// A key whose state is approaching the size limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LargeStateInfo {
@@ -52,25 +53,25 @@ pub struct LargeStateInfo {
     pub key: String,
     /// Size of its state.
     pub bytes: u64,
-    /// The largest size of a state.
+    /// The maximum state size.
     pub limit: u64,
 }
 
-/// Keys that wait because the service cannot read their state, and one of them as an example.
+/// Keys that are blocked because the service cannot read their state, with one example.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UnreadableStateInfo {
-    /// A lower bound of their number: the leader counts at most 100.
+    /// The number of such keys, as a lower bound: the leader counts at most 100.
     pub keys: u64,
-    /// The key of the example; `None` if the log no longer has the waiting event.
+    /// The example key. `None` if the log no longer contains the waiting event.
     pub key: Option<String>,
-    /// The waiting event of that key, as `TOPIC@OFFSET`.
+    /// That key's waiting event, as `TOPIC@OFFSET`.
     pub event: String,
     /// Why its state cannot be read.
     pub error: String,
 }
 
-/// The state, the timers, the maps and the asks of one key.
+/// One key's state, timers, maps and asks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyStateInfo {
@@ -86,12 +87,12 @@ pub struct KeyStateInfo {
     pub state_base64: Option<String>,
     /// Size of the state.
     pub bytes: u64,
-    /// The timers of the key, the next timer first.
+    /// The key's timers, soonest first.
     pub timers: Vec<TimerInfo>,
-    /// The maps of the key that have entries. Absent if there are none.
+    /// The key's non-empty maps. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub maps: Vec<MapInfo>,
-    /// The oldest open asks of the key, at most 100. Absent if there are none, and without `with_asks`.
+    /// The key's oldest open asks, at most 100. Absent if there are none, or if `with_asks` is not set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub asks: Vec<AskInfo>,
 }
@@ -102,17 +103,17 @@ pub struct KeyStateInfo {
 pub struct TimerInfo {
     /// The key, with invalid UTF-8 replaced.
     pub key: String,
-    /// `None` for the expiry, which deletes the state and all timers of the key.
+    /// `None` for the expiry timer, which deletes the key's state and all its timers.
     pub name: Option<String>,
-    /// When it fires or has fired, RFC 3339.
+    /// When it fires or fired, RFC 3339.
     pub due_at: String,
-    /// Why a key still has this timer after its time. Only set for a single key that is read with `with_asks`.
+    /// Why the timer still exists after its due time. Set only when reading a single key with `with_asks`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<TimerState>,
 }
 
 open_enum! {
-    /// The state of a timer whose time has passed.
+    /// The state of a timer that is past due.
     pub enum TimerState {
         /// Its handler has not succeeded: its event is waiting, retrying or paused, or was discarded.
         Overdue = "overdue",
@@ -121,27 +122,27 @@ open_enum! {
     }
 }
 
-/// A page of the keys of a service, in the order of their bytes. Among cells, it covers all of them, and a page can be
-/// empty before the last page.
+/// A page of a service's keys, in byte order. With cells, the list covers all of them, and a page can be empty before
+/// the last one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyStatePage {
     pub keys: Vec<KeyStateInfo>,
-    /// The cursor that continues the list. `None` on the last page.
+    /// The cursor for the next page. `None` on the last page.
     pub cursor: Option<String>,
 }
 
-/// A page of the timers of a service that have not fired, the next timer first.
+/// A page of a service's pending timers, soonest first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TimerPage {
-    /// The timers of this page. With a prefix, a page can be empty before the last page.
+    /// The timers on this page. With a prefix, a page can be empty before the last one.
     pub timers: Vec<TimerInfo>,
-    /// The cursor that continues the list. `None` on the last page.
+    /// The cursor for the next page. `None` on the last page.
     pub cursor: Option<String>,
 }
 
-/// Result of setting or removing the state of a key.
+/// Result of setting or removing a key's state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StateEditInfo {
@@ -152,7 +153,7 @@ pub struct StateEditInfo {
     pub existed: bool,
 }
 
-/// Result of a reset: the service builds its state again from the retained events.
+/// Result of a reset, in which the service rebuilds its state from the retained events.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ResetInfo {
@@ -162,25 +163,25 @@ pub struct ResetInfo {
     pub discards_dead_letters: u64,
     /// Everything else that the command discards.
     pub also_discards: Vec<SideEffectInfo>,
-    /// The topics of the service, without its timer topic.
+    /// The service's topics, excluding its timer topic.
     pub topics: Vec<ResetTopicInfo>,
     /// Fired timers that retention has deleted. If an event sets such a timer again, it fires and emits again.
     pub missing_timers: u64,
-    /// Only computed; nothing was changed.
+    /// Whether this was a dry run, which changed nothing.
     pub dry_run: bool,
-    /// The one cell that it has covered. Absent if the cluster is no cell.
+    /// The one cell that was reset. Absent if the cluster is not a cell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cell: Option<u16>,
 }
 
-/// The events of one topic from which a reset builds the state.
+/// One topic's events that a reset rebuilds the state from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ResetTopicInfo {
     pub topic: String,
     /// Retained events that are delivered.
     pub delivers: u64,
-    /// Those of them that were acknowledged before. They emit nothing, unless their type had no handler then.
+    /// How many of them were acknowledged before. They emit nothing, unless their type had no handler then.
     pub silent: u64,
     /// Cancelled events, which stay cancelled and are not delivered.
     pub cancelled: u64,
@@ -197,17 +198,17 @@ pub struct ResetTopicInfo {
 pub struct ReadStateQuery {
     /// A key of 1 to 1,024 bytes.
     pub key: String,
-    /// An event, as `TOPIC@OFFSET`. The read first waits up to 3 s until the service has settled it.
+    /// An event, as `TOPIC@OFFSET`. The read first waits up to 3 s for the service to settle it.
     pub after: Option<String>,
-    /// The cluster that has given out the offset. 409 if a restore has undone its events.
+    /// The cluster that issued the offset. Returns 409 if a restore has rolled back its events.
     pub cluster: Option<String>,
-    /// Whether the response has the open asks of the key, which costs a search of all asks. A key that has nothing but
-    /// asks then exists too.
+    /// Whether to include the key's open asks, which requires scanning all asks. A key that has only asks is then found
+    /// too.
     #[serde(default)]
     pub with_asks: bool,
 }
 
-/// The event for which a caller waits.
+/// The event to wait for.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -225,7 +226,7 @@ pub struct KeyQuery {
     pub key: String,
 }
 
-/// The state that replaces the state of a key.
+/// A key's replacement state.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -245,33 +246,33 @@ pub struct NewState {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct KeyPageQuery {
-    /// Only keys that start with this text.
+    /// Only keys with this prefix.
     #[serde(default)]
     pub prefix: String,
     /// The `cursor` of the previous page.
     #[serde(default)]
     pub cursor: String,
-    /// The most keys or timers on the page. The default is 100.
+    /// The page size, in keys or timers. The default is 100.
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1000))]
     pub limit: Option<usize>,
-    /// Whether a page of keys has their open asks, which costs a search of all asks. It then also has the keys that have
-    /// nothing but asks.
+    /// Whether to include each key's open asks, which requires scanning all asks. The page then also lists keys that
+    /// have only asks.
     #[serde(default)]
     pub with_asks: bool,
-    /// Among cells: lists only the rows in this cell's store, which also works while another cell is down.
+    /// With cells: lists only the rows in this cell's store, which works even while another cell is down.
     #[serde(default)]
     pub this_cell: bool,
 }
 
-/// The terms of a reset.
+/// Options for a reset.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ResetRequest {
-    /// Lets events that were handled before emit again, and their timers fire again.
+    /// Lets previously handled events emit again, and their timers fire again.
     #[serde(default, deserialize_with = "null_as_default")]
     pub emit_again: bool,
-    /// Only checks, and changes nothing.
+    /// Validates the request without changing anything.
     #[serde(default, deserialize_with = "null_as_default")]
     pub dry_run: bool,
 }

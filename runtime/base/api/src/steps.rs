@@ -26,16 +26,16 @@ open_enum! {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StepInfo {
-    /// The name, which is unique among the steps of an event: 1 to 128 bytes.
+    /// The step's name, unique within its event: 1 to 128 bytes.
     pub name: String,
-    /// The first 16 hex digits of SHA-256 of the step's input as canonical JSON, if it has an input.
+    /// The first 16 hex digits of the SHA-256 hash of the step's input as canonical JSON, if it has an input.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub input_hash: Option<String>,
-    /// The value of a step that has succeeded: any JSON of at most 1 MiB, including `null`.
+    /// A successful step's result: any JSON of at most 1 MiB, including `null`.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub result: Option<Box<RawValue>>,
-    /// The text of its final or latest failure.
+    /// The error message of its final or latest failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     /// Present if `result` is omitted or `error` is truncated: their full size in bytes. A job shows its latest 8 MiB
@@ -45,7 +45,7 @@ pub struct StepInfo {
     /// When its latest call started, in milliseconds since 1970.
     pub started_ms: u64,
     pub duration_ms: u64,
-    /// The attempt that has recorded it, counted from 1.
+    /// The attempt that recorded it, starting at 1.
     pub attempt: u32,
     pub state: StepState,
     /// The number of its latest recorded call, from 1.
@@ -59,7 +59,7 @@ pub struct StepInfo {
     /// When a call first failed, in milliseconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failing_since_ms: Option<u64>,
-    /// The earliest time for the next call of a `retrying` step that has a backoff of its own.
+    /// The earliest time for the next call of a `retrying` step that has its own backoff.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_at_ms: Option<u64>,
     /// Whether another step started after the handler saw this failure. A redrive then keeps the failure.
@@ -117,18 +117,19 @@ impl From<&Step> for StepInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct OpenStepsRequest {
-    /// The `token` of the leased event.
+    /// The leased event's `token`.
     pub token: String,
     /// The `next_step` of the previous page. The default is the first page.
     #[serde(default, deserialize_with = "null_as_default")]
     pub from_step: u16,
 }
 
-/// The recorded steps of a leased event.
+/// A leased event's recorded steps.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OpenStepsInfo {
-    /// The idempotency key of a step is the first 32 hex digits of SHA-256 of this text, a line feed and its name.
+    /// A step's idempotency key is the first 32 hex digits of the SHA-256 hash of this prefix, a line feed and the
+    /// step's name.
     pub key_prefix: String,
     /// One page of the steps, oldest first: about 1 MiB, and at least one step if any remain.
     pub steps: Vec<StepInfo>,
@@ -143,12 +144,12 @@ pub struct OpenStepsInfo {
     pub cancelling: bool,
 }
 
-/// A step that the handler of a leased event has run.
+/// A step that a leased event's handler ran.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RecordStepRequest {
-    /// The `token` of the leased event.
+    /// The leased event's `token`.
     pub token: String,
     pub step: NewStep,
 }
@@ -158,16 +159,16 @@ pub struct RecordStepRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NewStep {
-    /// The name, which is unique among the steps of an event: 1 to 128 bytes.
+    /// The step's name, unique within its event: 1 to 128 bytes.
     pub name: String,
-    /// The first 16 hex digits of SHA-256 of the step's input as canonical JSON, if it has an input.
+    /// The first 16 hex digits of the SHA-256 hash of the step's input as canonical JSON, if it has an input.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub input_hash: Option<String>,
-    /// The value of a step that has succeeded: any JSON of at most 1 MiB. The default is `null`.
+    /// A successful step's result: any JSON of at most 1 MiB. The default is `null`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub result: Option<Box<RawValue>>,
-    /// The text of its final or latest failure.
+    /// The error message of its final or latest failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     /// When its latest call started, in milliseconds since 1970.
@@ -188,7 +189,7 @@ pub struct NewStep {
     /// When a call first failed, in milliseconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failing_since_ms: Option<u64>,
-    /// The earliest time for the next call of a `retrying` step that has a backoff of its own.
+    /// The earliest time for the next call of a `retrying` step that has its own backoff.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_at_ms: Option<u64>,
     /// Set this for a `running` step if the handler has seen a failure. It marks all recorded failures as `handled`.
@@ -200,13 +201,14 @@ pub struct NewStep {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RecordedStepInfo {
-    /// The step that counts, if its name had another record already. Absent if the step of the request counts.
+    /// The record that takes precedence, if one with this name already existed. Absent if the request's step takes
+    /// effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<StepInfo>,
 }
 
-/// What happens to the steps of a dead letter whose payload is replaced. With `keep`, a redrive gets their results. With
-/// `discard`, it makes their calls again, with new idempotency keys.
+/// What happens to a dead letter's steps when its payload is replaced. With `keep`, a redrive reuses their results.
+/// With `discard`, it runs them again, with new idempotency keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]

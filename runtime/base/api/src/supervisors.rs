@@ -12,24 +12,24 @@ use crate::open_enum::open_enum;
 pub struct SupervisorInfo {
     pub service: String,
     pub node: String,
-    /// `unreachable` if its node or instance does not answer. Its children are then unknown.
+    /// `unreachable` if its node or instance does not respond. Its children are then unknown.
     pub state: WorkersState,
     /// Time in this state, in milliseconds.
     pub since_ms: u64,
     /// Why it cannot start, keeps restarting a worker or task, or has stopped.
     pub reason: Option<String>,
-    /// Number of workers, whether they run or not.
+    /// Number of workers, whether running or not.
     pub workers: u32,
     pub strategy: RestartStrategy,
     /// Restarts of all children since the node started.
     pub restarts: u64,
     /// Workers whose handler is running.
     pub busy: u32,
-    /// Actors, tasks and workers, in start order. If there are more than 64 workers, these are the 64 that
-    /// stand out most: workers that are blocked, do not run, have crashed, or have run their event
-    /// longest. An instance lists only the workers that have crashed or have run their event longest.
+    /// Actors, tasks and workers, in start order. With more than 64 workers, only the 64 most notable are listed: those
+    /// that are blocked, are not running, have crashed, or have been on their event longest. An instance lists only the
+    /// workers that have crashed or have been on their event longest.
     pub children: Vec<ChildInfo>,
-    /// Workers that `children` leaves out.
+    /// The number of workers omitted from `children`.
     pub omitted: u32,
 }
 
@@ -43,7 +43,7 @@ open_enum! {
         Blocked = "blocked",
         /// A child keeps crashing, and no worker stays up.
         Restarting = "restarting",
-        /// It finishes the events that it has.
+        /// It is finishing its in-flight events.
         Draining = "draining",
         /// It has given up, or its service was deleted.
         Stopped = "stopped",
@@ -61,7 +61,7 @@ open_enum! {
         Stopped = "stopped",
         /// There is no link to the node.
         Unreachable = "unreachable",
-        /// The node does not answer.
+        /// The node does not respond.
         NotResponding = "not_responding",
         /// The instance has no link to the leader.
         Lost = "lost",
@@ -76,7 +76,7 @@ impl From<&SupervisorState> for WorkersState {
 }
 
 open_enum! {
-    /// Which children of a service restart together.
+    /// Which of a service's children restart together.
     pub enum RestartStrategy {
         OneForOne = "one_for_one",
         OneForAll = "one_for_all",
@@ -88,7 +88,7 @@ open_enum! {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChildInfo {
-    /// The name of the child: `worker 3`, or `task` or `actor` and its name.
+    /// The child's name: `worker 3`, or `task` or `actor` followed by its name.
     pub name: String,
     pub restart: RestartPolicy,
     pub state: ChildState,
@@ -116,7 +116,7 @@ impl ChildInfo {
 open_enum! {
     /// When a child is restarted.
     pub enum RestartPolicy {
-        /// Whenever it ends.
+        /// Whenever it exits.
         Permanent = "permanent",
         /// Only after a crash.
         Transient = "transient",
@@ -140,7 +140,7 @@ open_enum! {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RunningInfo {
     pub topic: String,
-    /// The partition of the event, which is 0 unless another broker stores the topic.
+    /// The event's partition, which is 0 unless another broker stores the topic.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub partition: u32,
     pub offset: u64,
@@ -148,7 +148,7 @@ pub struct RunningInfo {
     /// The event's type.
     #[serde(rename = "type")]
     pub kind: String,
-    /// Number of this attempt, from 1.
+    /// The attempt number, starting at 1.
     pub attempt: u32,
     /// Run time so far, in milliseconds.
     pub running_ms: u64,

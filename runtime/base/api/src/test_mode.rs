@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The time that a test skips.
+/// How far a test advances the clock.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -14,7 +14,7 @@ pub struct AdvanceRequest {
     pub wait_ms: Option<u64>,
 }
 
-/// The clock of the node after it has advanced.
+/// The node's clock after advancing.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AdvanceInfo {

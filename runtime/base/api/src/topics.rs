@@ -19,52 +19,52 @@ pub struct TopicInfo {
     pub end: u64,
     /// The retained events. Compacted and erased events stop counting soon after their bytes are removed.
     pub events: u64,
-    /// The bytes that the retained events take on the disk of a node, in the log and in the archive. Retention
-    /// counts these bytes.
+    /// The disk space that the retained events use on one node, in the log and the archive. Retention limits apply to
+    /// this size.
     pub bytes: u64,
-    /// Size of the retained events in bytes without compression, with their ids, types, keys and headers.
+    /// Uncompressed size of the retained events in bytes, including their IDs, types, keys and headers.
     pub uncompressed_bytes: u64,
     /// How long the topic keeps events.
     pub retention: RetentionInfo,
-    /// Address of the broker that stores the topic. Then the topic has no offsets here.
+    /// Address of the broker that stores the topic. Such a topic has no offsets here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broker: Option<String>,
     pub overrun: OverrunPolicy,
     /// Services that subscribe to the topic.
     pub services: Vec<String>,
-    /// The services and clients that have published to the topic since their nodes started. A client over HTTP has the
-    /// name of its credential, or else of its program. `http` stands for clients without a name, and for further
-    /// clients once a node knows 32 publishers.
+    /// The services and clients that have published to the topic since their nodes started. An HTTP client is listed by
+    /// its credential's name, or else its program's. `http` stands for unnamed clients, and for additional clients once
+    /// a node knows 32 publishers.
     pub publishers: Vec<String>,
     /// The rate of published events, over about 10 s.
     pub published_per_second: f64,
 }
 
 open_enum! {
-    /// How the retention of a topic treats events that a service has not settled.
+    /// How a topic's retention treats events that a service has not settled.
     pub enum OverrunPolicy {
         Keep = "keep",
         Drop = "drop",
     }
 }
 
-/// The limits by which retention deletes the oldest events of a topic.
+/// The limits beyond which retention deletes a topic's oldest events.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RetentionInfo {
     /// The age limit: a duration such as `7d`, or `forever`.
     pub age: String,
-    /// Whether `age` is the setting `retention.age`, and not a setting of the topic.
+    /// Whether `age` comes from the `retention.age` setting rather than the topic's own settings.
     pub is_default_age: bool,
     /// The topic's own limit in bytes.
     pub bytes: Option<u64>,
-    /// The setting `retention.bytes`, if the topic shares that limit with other topics.
+    /// The `retention.bytes` setting, if the topic shares that limit with other topics.
     pub shared_bytes: Option<u64>,
     /// Whether settled events are removed once their key has a newer event.
     pub compact: bool,
 }
 
-/// A topic with new settings, and the events that these settings delete at once.
+/// A topic with its new settings, and the events that those settings delete immediately.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TopicChangeInfo {
@@ -85,7 +85,7 @@ pub struct NewTopic {
     pub name: String,
 }
 
-/// New settings of a topic. Settings that are missing stay as they are.
+/// A topic's new settings. Omitted settings are left unchanged.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -110,22 +110,22 @@ pub enum Overrun {
     Drop,
 }
 
-/// Corrupted events of one topic, as the problem `no_good_copy` names them.
+/// Corrupted events in one topic, as the `no_good_copy` problem lists them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct LostEvents {
     /// At most 100 ranges, in ascending order.
     pub offsets: Vec<OffsetSpan>,
-    /// Goes on although nodes that do not answer may have the events.
+    /// Proceeds even though unresponsive nodes may have the events.
     #[serde(default, deserialize_with = "null_as_default")]
     pub force: bool,
-    /// Only checks, and changes nothing.
+    /// Validates the request without changing anything.
     #[serde(default, deserialize_with = "null_as_default")]
     pub dry_run: bool,
 }
 
-/// The offsets from `first` to `last`, with both of them.
+/// The offsets from `first` to `last`, inclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -134,16 +134,16 @@ pub struct OffsetSpan {
     pub last: u64,
 }
 
-/// The events that were given up, or that would be after a dry run.
+/// The events that were given up, or for a dry run, that would be.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GivenUpEvents {
     pub topic: String,
     /// The number of offsets. Some of them may have been gaps before.
     pub events: u64,
-    /// How many of them each service had not settled. A service that had settled all is left out.
+    /// How many of them each service had not settled. Services that had settled them all are omitted.
     pub unhandled: BTreeMap<String, u64>,
-    /// The nodes that did not answer, and may have the events. It is empty without `force`.
+    /// The nodes that did not respond and may have the events. Empty without `force`.
     pub silent_nodes: Vec<String>,
 }
 

@@ -9,34 +9,34 @@ use crate::progress::ProgressInfo;
 use crate::runs::RunStatus;
 use crate::steps::StepInfo;
 
-/// Selects the work of a service.
+/// Selects which of a service's events to list.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct WorkQuery {
-    /// Only this part of the work. Without it, the list has all four parts, one after the other.
+    /// Only events in this category. By default, the list contains all four categories, one after another.
     pub state: Option<WorkPart>,
-    /// The most events of each part. The default is 50.
+    /// The maximum number of events per category. The default is 50.
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 500))]
     pub limit: Option<usize>,
 }
 
-/// A part of the work of a service.
+/// A category in a service's work list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum WorkPart {
-    /// The events whose handlers run, the longest first.
+    /// Events being handled, longest-running first.
     Running,
-    /// The events that neither run nor have failed, the oldest first.
+    /// Events that are neither running nor failed, oldest first.
     Waiting,
-    /// The events that wait for a retry, and then the dead letters.
+    /// Events waiting for a retry, followed by dead letters.
     Failed,
-    /// The events that were handled or cancelled recently, the newest first.
+    /// Recently handled or cancelled events, newest first.
     Done,
 }
 
-/// The work of a service.
+/// A service's running, waiting, failed and completed events.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WorkList {
@@ -44,22 +44,22 @@ pub struct WorkList {
     pub items: Vec<WorkInfo>,
 }
 
-/// The number of events in each part of the work, listed or not. No event counts twice.
+/// The number of events in each category, listed or not. No event is counted twice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WorkCounts {
     pub running: u64,
     pub waiting: u64,
-    /// The events that wait for a retry, and the dead letters.
+    /// Events waiting for a retry, plus dead letters.
     pub failed: u64,
 }
 
-/// One event in the work of a service. A field is absent if its value is not known.
+/// One event in a service's work list. Fields with unknown values are absent.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WorkInfo {
     pub topic: String,
-    /// The partition of the event, which is 0 unless another broker stores the topic.
+    /// The event's partition, which is 0 unless another broker stores the topic.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub partition: u32,
     pub offset: u64,
@@ -73,7 +73,7 @@ pub struct WorkInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timer: Option<String>,
     pub state: WorkState,
-    /// The instance or the node of the running attempt, or else of the last attempt.
+    /// The instance or node of the current attempt, or else of the last one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<String>,
     /// The number of that attempt, from 1.
@@ -85,7 +85,7 @@ pub struct WorkInfo {
     /// How long that attempt has run. For a waiting event, how long it has waited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub duration_ms: Option<u64>,
-    /// The exact run time of an attempt that has ended, in microseconds.
+    /// The exact run time of a finished attempt, in microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub duration_us: Option<u64>,
     /// When the last attempt ended, or the event was cancelled or became a dead letter, in milliseconds since 1970.
@@ -93,33 +93,33 @@ pub struct WorkInfo {
     pub ended_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<ProgressInfo>,
-    /// The name of the step that runs now.
+    /// The name of the running step.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<String>,
     /// The last 20 recorded steps, without their results.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<StepInfo>,
-    /// The number of all recorded steps.
+    /// The total number of recorded steps.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub recorded_steps: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<WaitInfo>,
-    /// Text of the last error.
+    /// The latest error message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
 open_enum! {
-    /// The state of an event in the work of a service.
+    /// An event's state in a service's work list.
     pub enum WorkState {
         Running = "running",
         Waiting = "waiting",
-        /// An attempt has failed, and another one follows.
+        /// An attempt failed, and the event will be retried.
         Retrying = "retrying",
         /// It is a dead letter.
         Dead = "dead",
         Cancelled = "cancelled",
-        /// A handler has finished or skipped it.
+        /// A handler finished or skipped it.
         Done = "done",
     }
 }
@@ -129,18 +129,18 @@ open_enum! {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = RunningEvent))]
 #[serde(deny_unknown_fields)]
 pub struct ReportedRunning {
-    /// The `token` of the leased event.
+    /// The leased event's `token`.
     pub token: String,
     /// How long its handler has run. Omit it if the handler has not started.
     pub for_ms: Option<u64>,
     pub progress: Option<ProgressInfo>,
-    /// The name of the newest step that runs.
+    /// The name of the most recently started step that is still running.
     pub step: Option<String>,
-    /// The start of that step, like `started_ms` in its record.
+    /// When that step started, like `started_ms` in its record.
     pub step_started_ms: Option<u64>,
 }
 
-/// Selects events of a topic.
+/// Selects events in a topic.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -149,7 +149,7 @@ pub struct ResultsQuery {
     pub offsets: Option<String>,
 }
 
-/// The result of one event in each service that subscribes to its topic.
+/// One event's result in each service that subscribes to its topic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EventResultsInfo {
@@ -157,7 +157,7 @@ pub struct EventResultsInfo {
     pub services: Vec<ServiceResultInfo>,
 }
 
-/// The result of an event in one service, as in its delivery history.
+/// An event's result in one service, as in its delivery history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ServiceResultInfo {
@@ -167,7 +167,7 @@ pub struct ServiceResultInfo {
     pub state: DeliveryState,
     /// How a `settled` event was settled; `None` in other states.
     pub settled_as: Option<SettledAs>,
-    /// The status of the workflow run that a handled event has started, while that run is kept.
+    /// The status of the workflow run that a handled event started, as long as that run is retained.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_status: Option<RunStatus>,
 }

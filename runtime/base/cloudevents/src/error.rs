@@ -14,7 +14,7 @@ pub enum BadCloudEvent {
     Format(String),
     #[error("the envelope cannot be read: {0}")]
     Envelope(#[from] serde_json::Error),
-    #[error("the attribute {0} is required, and must be a string that is not empty")]
+    #[error("the attribute {0} is required, and must be a non-empty string")]
     Missing(&'static str),
     #[error("specversion {0:?} is not supported; send 1.0")]
     Version(String),
@@ -30,7 +30,7 @@ pub enum BadCloudEvent {
     Data(#[from] Undecodable),
     #[error("data_base64 is not base64: {0}")]
     Base64(String),
-    #[error("the envelope has both data and data_base64: leave out one of them")]
+    #[error("the envelope has both data and data_base64; send only one")]
     DataTwice,
     #[error(
         "a batch of {n_events} events takes at least {n_bytes} bytes, which exceeds {EVENT_BYTES_MAX} bytes"

@@ -131,8 +131,8 @@ impl FromStr for NodeId {
         let number = name.strip_prefix('n').unwrap_or(name);
         let id = number.parse().map_err(|_| format!("{name:?} is not a node such as n1"))?;
         match id {
-            0 => Err("node ids start at 1".to_owned()),
-            INSTANCES_FROM.. => Err(format!("node ids end at {}", INSTANCES_FROM - 1)),
+            0 => Err("node IDs start at 1".to_owned()),
+            INSTANCES_FROM.. => Err(format!("node IDs cannot exceed {}", INSTANCES_FROM - 1)),
             _ => Ok(Self(id)),
         }
     }

@@ -21,7 +21,7 @@ pub enum BadName {
     #[error("name has {n_bytes} bytes; it must have 1 to {NAME_BYTES_MAX}")]
     Length { n_bytes: usize },
     /// A character other than a-z, 0-9, `.`, `_` and `-`.
-    #[error("name has the character {found:?}; allowed are a-z, 0-9, '.', '_' and '-'")]
+    #[error("name has the character {found:?}; use only a-z, 0-9, '.', '_' and '-'")]
     Character {
         /// The first such character.
         found: char,

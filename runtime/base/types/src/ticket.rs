@@ -41,7 +41,7 @@ pub struct Ticket {
 
 /// A text that tidings has not given out as a ticket.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{found:?} is not a ticket, or was changed on its way")]
+#[error("{found:?} is not a ticket, or was modified in transit")]
 pub struct BadTicket {
     /// The first 80 characters of the text.
     pub found: String,

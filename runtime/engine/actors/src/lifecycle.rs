@@ -13,7 +13,7 @@ use crate::service::spec::ServiceSpec;
 #[derive(Debug, Error)]
 pub enum ServicesError {
     /// Two services have the same group.
-    #[error("two services of this process have the name {group}; rename one")]
+    #[error("two services in this process are named {group}; rename one")]
     SameGroup { group: String },
     /// The number of workers is out of bounds.
     #[error("service {group} has {n_workers} workers; it must have 1 to {GROUP_WORKERS_MAX}")]

@@ -50,7 +50,7 @@ async fn check_others(link: &CellLink, own_id: u64) -> Result<(), LinkError> {
         let found = link.search(channel, extent.oldest..extent.end, greeting).await?;
         let conflict = match found {
             Some((id, _)) if number == own.number && id != own_id => {
-                format!("another cluster is cell {number} already; check cell.number and cell.name")
+                format!("another cluster is already cell {number}; check cell.number and cell.name")
             }
             Some((_, other)) if other != (Cell { number, ..own }) => format!(
                 "this is cell {own:#}, but the broker has cell {other:#}; all cells need the same \

@@ -44,7 +44,7 @@ pub enum LinkError {
     TooLarge,
     #[error("{CALLS_MAX} RPCs to other cells are waiting for their answers")]
     TooManyCalls,
-    #[error("{0} has not answered in time; its cell or the broker may be down")]
+    #[error("{0} did not answer in time; its cell or the broker may be down")]
     NoReply(Channel),
     #[error("the broker knows no cell {0}; start that cell first")]
     NoSuchCell(u16),

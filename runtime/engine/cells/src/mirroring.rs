@@ -239,8 +239,8 @@ impl Follower<'_> {
         link.run(CellCommand::Mirror(Mirrored { cursors, sections, last_erasure })).await?;
         if has_gap {
             link.report_loss(format!(
-                "Cell {cell} has deleted events before this cell could mirror them, so the read models here may lack \
-                 some. Keep the events of their topics for longer."
+                "Cell {cell} has deleted events before this cell could mirror them, so the read \
+                 models here may be missing some. Increase the retention of their topics."
             ));
         }
         Ok(has_more)

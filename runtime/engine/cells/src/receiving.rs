@@ -177,7 +177,7 @@ pub(crate) fn follow(link: &CellLink, channel: Channel, from: u64) -> BoxStream<
         let n_bytes = stored.bytes.len();
         let envelope = follower.assembler.push(stored.bytes).unwrap_or_else(|bad| {
             let sentence =
-                format!("The channel of {channel} has a message that is left out: {bad}.");
+                format!("The channel of {channel} contains a message that was skipped: {bad}.");
             link.report(|status| status.bad_message = Some(sentence));
             None
         });

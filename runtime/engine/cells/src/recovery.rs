@@ -77,8 +77,8 @@ pub(crate) async fn begin<'a>(
     let found = link.persist(Part::Recovery, || confirm(link, &recovery)).await;
     if found.is_incomplete {
         link.report_loss(format!(
-            "This cell was restored, and had sent more than {LOST_EVENTS_MAX} events since its backup. Other cells \
-             can get some of them twice. Make backups more often."
+            "This cell was restored, and had sent more than {LOST_EVENTS_MAX} events since its \
+             backup. Other cells may receive some of them twice. Back up more often."
         ));
     }
     let lost = Arc::new(found.lost);

@@ -229,16 +229,18 @@ impl Sending<'_> {
         self.link.report(|status| status.n_resends += 1);
         for topic in start.trimmed.iter().filter_map(|topic| layout.topics.get(topic)) {
             self.link.report_loss(format!(
-                "The broker has lost events of this cell, which has sent them again as far as it has them. But \
-                 retention may have deleted some of those of the topic {topic}. Keep its events for longer."
+                "The broker lost events from this cell, which resent the ones it still has. \
+                 Retention may already have deleted some from the topic {topic}. Increase its \
+                 retention."
             ));
         }
         let is_before_restore = after.restore_epoch
             < layout.restore_epochs.end_of(LogIndex::new(u64::MAX)).restore_epoch;
         if is_before_restore && self.inputs.lost.borrow().is_none() {
             self.link.report_loss(
-                "The broker has lost events from the time when this cell was restored. The cell has sent them again, \
-                 but no longer knows which of them it had sent before the restore. Other cells can get those twice."
+                "The broker lost events from the time when this cell was restored. The cell \
+                 resent them, but no longer knows which of them it had sent before the restore. \
+                 Other cells may receive those twice."
                     .to_owned(),
             );
         }

@@ -43,7 +43,8 @@ pub enum PublishError {
     /// The events were not accepted in time, usually because there is no leader. They are not
     /// stored.
     #[error(
-        "event was not accepted within {PUBLISH_TIMEOUT:?}; `tidings status` says if the cluster cannot commit"
+        "event was not accepted within {PUBLISH_TIMEOUT:?}; `tidings status` shows whether the \
+         cluster can commit"
     )]
     Unavailable,
     /// The node is stopping. The events are not stored.
@@ -53,7 +54,7 @@ pub enum PublishError {
     #[error("no reply within {PUBLISH_TIMEOUT:?}: the event may or may not be stored")]
     Unknown,
     /// The broker that stores the topic does not accept an event.
-    #[error("broker refused the event: {reason}")]
+    #[error("broker rejected the event: {reason}")]
     RefusedByBroker {
         reason: String,
         /// Indexes of the refused events in their batch, in ascending order. All other events are

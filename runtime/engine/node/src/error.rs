@@ -23,7 +23,7 @@ pub enum ReadError {
         start: u64,
     },
     /// Another broker stores the topic.
-    #[error("topic {name} is stored at {url}: use the tools of that broker")]
+    #[error("topic {name} is stored at {url}: use that broker's tools")]
     AtBroker { name: String, url: String },
     /// The search for an event ran out of time, so the event may exist.
     #[error("the search for {what} is incomplete: it read only a part of the log within {limit:?}")]

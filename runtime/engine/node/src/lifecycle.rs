@@ -233,7 +233,10 @@ pub enum StartError {
     #[error(transparent)]
     Services(#[from] ServicesError),
     /// The topic had its events here before a broker stored it.
-    #[error("this data directory has events of topic {topic}, which a broker should store now")]
+    #[error(
+        "this data directory has events of topic {topic}, which is now configured to be \
+        stored at a broker"
+    )]
     StoredHere { topic: String },
     /// The data directory belongs to another cell, or cannot become a cell.
     #[error(transparent)]

@@ -90,7 +90,7 @@ impl CellFacts {
     pub(crate) fn holdings(&self, link: Option<&LinkView>) -> Holdings {
         let with_obstacle = |info: &MoveInfo| {
             let waits_for = match link {
-                None => Some("the bridge `cell` does not run".to_owned()),
+                None => Some("the `cell` bridge is not running".to_owned()),
                 Some(link) if info.from == self.settings.cell.number => link.export_failure.clone(),
                 Some(link) => link.import_failure.clone(),
             };

@@ -25,7 +25,7 @@ pub enum FindError {
         what: String,
     },
     /// The search ran out of time, so it may exist.
-    #[error("the search for {what} is incomplete: it read only a part of the log within {limit:?}")]
+    #[error("the search for {what} is incomplete: it read only part of the log within {limit:?}")]
     Incomplete { what: String, limit: Duration },
     /// Several objects match. Nothing was changed.
     #[error("{what} is ambiguous: it is in {}", matches.join(", and in "))]
@@ -52,7 +52,7 @@ pub enum FindError {
     #[error(transparent)]
     Cell(#[from] CellError),
     /// `failures` names the cells. The other cells have made the change.
-    #[error("the change has not covered all cells: {failures}")]
+    #[error("the change did not reach all cells: {failures}")]
     Cells { failures: String },
     /// The credential of this name in this cell does not allow the change that another cell asks for.
     #[error("credential {credential} {reason}")]
@@ -83,21 +83,21 @@ impl FindError {
 pub enum EraseError {
     #[error("an erasure takes 1 to {ERASURE_KEYS_MAX} keys, not {n_keys}")]
     KeyCount { n_keys: usize },
-    #[error("a key has 1 to {KEY_BYTES_MAX} bytes, not {n_bytes}")]
+    #[error("a key must be 1 to {KEY_BYTES_MAX} bytes, not {n_bytes}")]
     BadKey { n_bytes: usize },
     #[error(
-        "the list `{field}` is empty; give at least one name, or leave the field out for its default"
+        "the list `{field}` is empty; specify at least one name, or omit the field to use its default"
     )]
     EmptyList { field: String },
     /// `places` says which groups have how many such events.
-    #[error("events of the keys are not handled yet: {places}")]
+    #[error("events for these keys are not handled yet: {places}")]
     Unhandled { places: String },
     #[error("{n_running} erasures and dry runs are running, which is the limit")]
     Busy { n_running: usize },
     #[error("the erasure was interrupted: {reason}")]
     Interrupted { reason: String },
     /// `failures` names the cells and partitions. The other cells have done their part.
-    #[error("the erasure has not covered all cells: {failures}")]
+    #[error("the erasure did not reach all cells: {failures}")]
     Cells { failures: String },
     /// A topic or a group does not exist, or the search has failed.
     #[error(transparent)]
@@ -123,12 +123,13 @@ impl EraseError {
 /// Events were not given up.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum GiveUpError {
-    #[error("give 1 to {n_max} ranges of offsets in ascending order, which do not overlap")]
+    #[error("specify 1 to {n_max} non-overlapping offset ranges in ascending order")]
     BadRanges { n_max: usize },
     #[error("{topic} retains only the offsets from {start} to before {end}")]
     NotRetained { topic: String, start: u64, end: u64 },
     #[error(
-        "{node} can read {topic}@{offset}, so it is not lost; `tidings status` names the offsets that have no good copy"
+        "{node} can read {topic}@{offset}, so it is not lost; `tidings status` lists the offsets that have no good \
+         copy"
     )]
     Readable { node: NodeId, topic: String, offset: u64 },
     /// `nodes` names the members that have not answered.
@@ -163,7 +164,7 @@ pub enum MoveError {
     #[error("no answering cell owns the partitions {partitions}")]
     Unowned { partitions: String },
     /// The cell that has the partitions cannot reach the broker or the other cell. The move may have begun.
-    #[error("cell {cell} cannot move partitions at present: {reason}")]
+    #[error("cell {cell} cannot move partitions right now: {reason}")]
     Unavailable { cell: u16, reason: String },
     /// The cluster is no cell, or a cell does not answer.
     #[error(transparent)]
@@ -220,9 +221,9 @@ pub enum EditError {
     Find(#[from] FindError),
     /// The operator has not said what happens to the steps.
     #[error(
-        "the dead letter has recorded steps, whose results belong to its present payload; choose `steps`: `keep` \
-         gives these results to the redrive, and `discard` repeats their calls with new idempotency keys \
-         (--steps in the command)"
+        "the dead letter has recorded steps, whose results belong to its current payload; set `steps`: `keep` reuses \
+         these results in the redrive, and `discard` repeats their calls with new idempotency keys (--steps in the \
+         command)"
     )]
     HasSteps,
 }
@@ -253,30 +254,30 @@ pub enum SeekError {
     },
     /// Handlers of the group did not finish in time. The group's position is unchanged.
     #[error(
-        "service {group} was not moved: its handlers were still running after {waited_max:?}; \
-         run `tidings service pause {group}`, so that no further handler starts, and try again when they have \
-         ended; `tidings service restart {group}` then ends them at once"
+        "service {group} was not moved: its handlers were still running after {waited_max:?}; run `tidings service \
+         pause {group}` so that no new handlers start, and try again once they finish; after pausing, `tidings \
+         service restart {group}` stops them immediately"
     )]
     HandlersRunning { group: String, waited_max: Duration },
     /// The seek would apply events to the state a second time, and the operator has not allowed that.
     #[error(
         "service {group} keeps state per key, which the redelivered events ({n_events}) would change a second time; \
-         allow that with --keep-state, or see what building the state anew would do: \
-         `tidings service seek {group} --reset-state --dry-run`"
+         allow that with --keep-state, or preview rebuilding the state: `tidings service seek {group} --reset-state \
+         --dry-run`"
     )]
     AppliesTwice { group: String, n_events: u64 },
     /// A reset would emit events again that the group also finds in the log.
     #[error(
-        "service {group} handles events that it has emitted itself, so with --emit-again they would change its state \
-         twice: as they are in the log, and as they are emitted again; leave that flag out, or repair single keys: \
+        "service {group} handles events that it emitted itself, so with --emit-again they would change its state \
+         twice: once from the log, and once when they are emitted again; omit that flag, or repair individual keys: \
          `tidings state set --help`"
     )]
     HandlesOwnEvents { group: String },
     /// A reset can neither repeat the emitted events nor leave them out.
     #[error(
         "service {group} cannot be reset: it must not emit again, because it handles its own events, and it cannot \
-         leave out what it emits, because it no longer knows which events it has handled; \
-         repair single keys instead: `tidings state set --help`"
+         suppress what it emits, because it no longer knows which events it has handled; repair individual keys \
+         instead: `tidings state set --help`"
     )]
     CannotBeReset { group: String },
     /// A replay would send the group's requests again.
@@ -297,7 +298,7 @@ pub enum SeekError {
     #[error(
         "service {group} has keys that moved here from another cell, and a reset would fire their old timers again; \
          let all events and timers emit a second time with --emit-again, which also runs cancelled timers, or repair \
-         single keys: `tidings state set --help`"
+         individual keys: `tidings state set --help`"
     )]
     MovedTimers { group: String },
     /// A replay skips a cancelled event, so it must not discard the dead letter that still has to compensate.
@@ -314,12 +315,12 @@ pub enum SeekError {
     CancellationsForgotten { group: String, below: String },
     /// A timer fires once, so its event must not be skipped.
     #[error(
-        "{topic} has the fired timers of service {group}, which a seek could lose; move its other topics"
+        "{topic} holds the fired timers of service {group}, which a seek could lose; move its other topics"
     )]
     TimerTopic { group: String, topic: String },
     /// The dry run before a seek in all cells has failed. `failures` names the cells.
     #[error(
-        "service {group} was moved in no cell: {failures}; --this-cell leaves the other cells out"
+        "service {group} was moved in no cell: {failures}; use --this-cell to skip the other cells"
     )]
     CellsRefuse { group: String, failures: String },
     /// `failures` names the cells. The other cells have moved the group.
@@ -363,17 +364,17 @@ pub enum StateError {
     #[error("service {group} keeps no state per key")]
     NotStateful { group: String },
     /// No event can have this key.
-    #[error("the key has {n_bytes} bytes; a key has 1 to {KEY_BYTES_MAX}")]
+    #[error("the key is {n_bytes} bytes; it must be 1 to {KEY_BYTES_MAX}")]
     BadKey { n_bytes: usize },
     /// The new state is too large.
-    #[error("the state has {n_bytes} bytes; the limit is {STATE_BYTES_MAX}")]
+    #[error("the state is {n_bytes} bytes; the limit is {STATE_BYTES_MAX}")]
     TooLarge { n_bytes: usize },
     /// No service could decode the new state.
     #[error("the state cannot be decoded: {reason}")]
     BadJson { reason: String },
     /// The event that the read has waited for is still open.
     #[error(
-        "service {group} has not settled {event} within {waited_max:?}; `tidings event show {event}` says why"
+        "service {group} has not settled {event} within {waited_max:?}; run `tidings event show {event}` to see why"
     )]
     NotSettled { group: String, event: String, waited_max: Duration },
     /// The group, the event or the key does not exist, or a read or command failed.
@@ -464,7 +465,7 @@ pub enum MembershipError {
     #[error(transparent)]
     Refused(#[from] RemovalRefused),
     /// Only a node without a vote can take over a vote.
-    #[error("{node} votes already, so it cannot take over the vote of another node; use a new one")]
+    #[error("{node} is already a voter, so it cannot take over another node's vote; use a new one")]
     SuccessorVotes { node: NodeId },
     /// The node did not reply.
     #[error(transparent)]

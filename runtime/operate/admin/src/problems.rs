@@ -153,15 +153,15 @@ fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
         let voters: Vec<_> =
             down.iter().copied().filter(|node| node.member == Membership::Voter).collect();
         let detail = format!(
-            "{majority}, and a majority of {} is required. Stored events are safe; \
-             publishers get an error and can retry. Only if these nodes are lost for good, \
-             `tidings node recover --help` says how to make a new cluster from the data of one survivor.",
+            "{majority}, and a majority of {} is required. Stored events are safe; publishers get an error and can \
+             retry. As a last resort, if these nodes are lost for good, build a new cluster from one survivor's \
+             data: see `tidings node recover --help`.",
             majority.n_needed
         );
         problems.push(unavailable(detail, start_command(&voters)));
     } else if up.iter().all(|node| node.role != NodeRole::Leader) {
-        let detail = "This node knows no leader. An election takes about a second; if this lasts, \
-                      the cause appears here.";
+        let detail = "This node does not know of a leader. An election takes about a second; if this persists, the \
+                      cause appears here.";
         problems.push(unavailable(detail.to_owned(), "tidings status".to_owned()));
     }
     if let Some(node) = up.first().filter(|_| up.iter().all(|node| node.drain.is_some())) {
@@ -171,7 +171,7 @@ fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
             String::new()
         };
         problems.push(ProblemInfo {
-            detail: format!("All running nodes are drained. They work again after a restart{how}."),
+            detail: format!("All running nodes are drained. They resume after a restart{how}."),
             command: "tidings node ls".to_owned(),
             ..problem(Severity::Outage, ProblemKind::Drained, "No node handles events")
         });
@@ -226,7 +226,7 @@ fn node_down(node: &NodeInfo, majority: &Majority) -> ProblemInfo {
     if node.halt_reason.is_some() {
         // A change of the members must be committed.
         let (advice, command) = if majority.is_lost() {
-            (". It can be replaced only while a majority runs", "tidings status".to_owned())
+            (". It can be replaced only while a majority is up", "tidings status".to_owned())
         } else {
             let command = format!("tidings node replace {} --with NEW", node.name);
             (", start a new node, and let that one take over", command)
@@ -253,9 +253,8 @@ fn node_down(node: &NodeInfo, majority: &Majority) -> ProblemInfo {
     };
     ProblemInfo {
         detail: format!(
-            "{consequence} Start {name} again, or repair its network if it is running: it catches \
-             up by itself. If its data is lost or refused, replace it: \
-             `tidings node replace {name} --with NEW`.",
+            "{consequence} Start {name} again, or fix its network if it is running; it catches up automatically. If \
+             its data is lost or rejected, replace it: `tidings node replace {name} --with NEW`.",
             name = node.name
         ),
         error: node.link_error.clone().filter(|_| node.state == NodeState::Unreachable),
@@ -318,8 +317,8 @@ fn of_service(
                 "{service}: {} for an operator",
                 count(n_paused, "event waits", "events wait")
             ),
-            detail: "No further attempt is planned. Later events with the same key wait too. \
-                     Fix the cause, then see `tidings service retry --help`."
+            detail: "No more retries are scheduled. Later events with the same key wait too. Fix the cause, then see \
+                     `tidings service retry --help`."
                 .to_owned(),
             ..base.clone()
         };
@@ -339,7 +338,7 @@ fn of_service(
             severity: Severity::Notice,
             kind: ProblemKind::Retrying,
             title: format!("{service}: {n_events} retrying"),
-            detail: "Retries use back-off, which blocks only events with the same key.".to_owned(),
+            detail: "Retries use backoff, which blocks only events with the same key.".to_owned(),
             ..base
         });
     }
@@ -411,8 +410,9 @@ pub(crate) fn unread_sources(
         let is_read = readers.any(|it| it.name == name);
         (!is_read).then(|| ProblemInfo {
             detail: format!(
-                "The leader {leader} has no [outbox.{name}] or [bridge.{name}] in its settings, so events wait at their \
-                 source. Give every node that table. If it is not needed, see `tidings service rm {} --dry-run`.",
+                "The leader {leader} has no [outbox.{name}] or [bridge.{name}] in its settings, so events wait at \
+                 their source. Add that table on every node. If it is not needed, see `tidings service rm {} \
+                 --dry-run`.",
                 group.name
             ),
             base_service: Some(group.name.clone()),
@@ -453,7 +453,7 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
     }
     // The events that a bridge could not write are dead letters.
     if *direction == BridgeDirection::In && *refused > 0 {
-        let title = format!("{group} has refused {}", count(*refused, one, many));
+        let title = format!("{group} has rejected {}", count(*refused, one, many));
         // Besides the ingress topics of a cell, only the bridges that serve topics at a broker have dots in their names.
         let place = if name.contains('.') && !group.starts_with(INGRESS_PREFIX) {
             "among the dead letters at the broker".to_owned()
@@ -471,7 +471,7 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
 fn dead_letters(groups: &[ServiceInfo]) -> Option<ProblemInfo> {
     let n_dead: u64 = groups.iter().map(|group| group.dead_letters).sum();
     (n_dead > 0).then(|| ProblemInfo {
-        detail: "Each is stored with its payload and its error. Open one to see its remedy."
+        detail: "Each is stored with its payload and error. Open one to see how to fix it."
             .to_owned(),
         command: "tidings dead ls".to_owned(),
         ..problem(

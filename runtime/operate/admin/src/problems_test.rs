@@ -216,8 +216,8 @@ fn advice_fits_the_language_of_the_service() {
         (&["", "python"], "`Service(NAME=…)`", "limit_per_key_prefix"),
         (&["typescript"], "`service(name, { NAME })`", "limitPerKeyPrefix"),
         (&["http"], "`plan.NAME`", "limit_per_key_prefix"),
-        (&["python", "typescript"], "its option `NAME`", ""),
-        (&[], "its option `NAME`", ""),
+        (&["python", "typescript"], "its `NAME` option", ""),
+        (&[], "its `NAME` option", ""),
     ];
     for (places, form, tenant_limit) in cases {
         let busy = BacklogInfo { busy_workers: 8, ..waiting_for(FreeWorker) };
@@ -431,7 +431,10 @@ fn a_large_state_names_its_key() {
             (found.severity.level(), found.kind.as_str(), &*found.command),
             (2, "large_state", command)
         );
-        assert!(found.detail.contains(&format!("{key:?} has 130 of at most 256 KiB")), "{found:?}");
+        assert!(
+            found.detail.contains(&format!("{key:?} uses 130 of at most 256 KiB")),
+            "{found:?}"
+        );
     }
 }
 
@@ -469,7 +472,7 @@ fn answers_that_fill_the_quota_of_the_disk_are_named() {
     let [found]: [ProblemInfo; 1] =
         problems(&nodes(ALL_UP), &[], &[orders], &[]).try_into().unwrap();
     assert_eq!(found.kind.as_str(), "state_full");
-    assert!(found.detail.contains("Its asks take 1"), "{found:?}");
+    assert!(found.detail.contains("Its asks occupy 1"), "{found:?}");
 }
 
 #[test]

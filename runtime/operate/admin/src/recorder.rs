@@ -288,10 +288,10 @@ fn pause_text(reason: &PauseReason) -> String {
             "the reading limit is reached, so no further events are read".to_owned()
         }
         PauseReason::DeadLettersFull => {
-            "the quota of dead letters is used up, so failing keys wait".to_owned()
+            "the dead-letter quota is used up, so failing keys wait".to_owned()
         }
         PauseReason::BreakerOpen { event_type, .. } => {
-            format!("the circuit breaker of {event_type} is open, so its retries wait")
+            format!("the circuit breaker for {event_type} is open, so its retries wait")
         }
         PauseReason::ReadFailed { topic, at, message } => {
             format!("{topic} cannot be read at offset {at}: {message}; retrying")
@@ -304,7 +304,7 @@ fn pause_text(reason: &PauseReason) -> String {
 
 const fn resume_text(reason: &PauseReason) -> &'static str {
     match reason {
-        PauseReason::TooManyBlocked => "events are read again",
+        PauseReason::TooManyBlocked => "reading has resumed",
         PauseReason::DeadLettersFull => "there is capacity for dead letters again",
         PauseReason::BreakerOpen { .. } => "a circuit breaker has closed",
         PauseReason::ReadFailed { .. } => "the log can be read again",

@@ -221,7 +221,7 @@ async fn a_loss_is_a_problem_and_an_incident_on_every_node_after_a_restart() {
             .filter(|it| it.kind == IncidentKind::EventsLost)
             .map(|it| it.message)
             .collect();
-        assert_eq!(lost, ["Retention has deleted 1 event of users that nightly had not handled"]);
+        assert_eq!(lost, ["Retention deleted 1 event of users that nightly had not handled"]);
     }
 }
 
@@ -281,7 +281,7 @@ async fn a_read_waits_for_the_repair_which_is_reported() {
     cluster.flip(corrupted);
     assert!(cluster.can_read(corrupted).await);
     let problem = cluster.problem(leader, ProblemKind::Repaired, corrupted).await;
-    assert!(problem.error.unwrap().contains("the offsets 0-1 of users"));
+    assert!(problem.error.unwrap().contains("offsets 0-1 of users"));
 }
 
 /// The cluster has no copy to spare until the event is given up.

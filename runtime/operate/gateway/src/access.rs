@@ -224,7 +224,7 @@ fn check_host(headers: &HeaderMap) -> Result<(), Problem> {
         return Ok(());
     }
     let shown: String = host.chars().take(80).collect();
-    let detail = format!("host {shown:?} is not localhost or an address");
+    let detail = format!("host {shown:?} is not localhost or an IP address");
     Err(Problem::new(error_codes::FOREIGN_HOST, detail))
 }
 

@@ -13,7 +13,7 @@ use crate::routes::needs_own_replica;
 pub(crate) fn check_disk(node: &NodeHandle, route: Route) -> Result<(), Problem> {
     if node.condition().is_disk_outlier() && needs_own_replica(route) {
         let detail =
-            format!("the disk of {} is much slower than the disks of the other nodes", node.id());
+            format!("the disk of {} is much slower than the other nodes' disks", node.id());
         return Err(Problem::new(error_codes::DISK_SLOW, detail));
     }
     Ok(())

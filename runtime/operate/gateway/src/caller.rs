@@ -242,12 +242,12 @@ impl Caller {
 pub(crate) fn invalid_secret(node: &NodeHandle, secret: &Secret) -> Problem {
     let detail = match node.expiry_of(secret).filter(|expiry| expiry.at_ms <= node.wall_ms()) {
         Some(expiry) => format!(
-            "the credential {name} has expired at {}; an administrator can renew it with \
-             `tidings credential rotate {name} --keep-old 0s`",
+            "the credential {name} expired at {}; an administrator can renew it with `tidings credential rotate \
+             {name} --keep-old 0s`",
             time_text(expiry.at_ms),
             name = secret.name(),
         ),
-        None => "the credential does not exist, is revoked, or has another secret".to_owned(),
+        None => "the credential does not exist, is revoked, or has a different secret".to_owned(),
     };
     Problem::new(error_codes::NO_TOKEN, detail)
 }

@@ -65,7 +65,7 @@ pub(crate) fn consumer(
     }
     if plan.workers.is_some() && client.id.is_none() {
         return Err(wrong(
-            "plan.workers needs client.id, by which the node tells which process has crashed",
+            "plan.workers needs client.id, so that the node can tell which process crashed",
         ));
     }
     check_mistakes(&[
@@ -118,7 +118,7 @@ pub(crate) fn client_id(id: &str) -> Result<u64, Problem> {
         return Ok(key_hash(&[], id));
     }
     Err(wrong(format!(
-        "the id of a client must have 1 to {CLIENT_ID_BYTES_MAX} letters, digits, `_` or `-`"
+        "a client ID must have 1 to {CLIENT_ID_BYTES_MAX} letters, digits, `_` or `-`"
     )))
 }
 
@@ -282,7 +282,7 @@ fn handlers(body: &LeaseRequest, options: &PlanRequest) -> Result<Vec<PlannedHan
     let policy = HandlerPolicy { retry, ..HandlerPolicy::default() };
     if !options.handlers.is_empty() {
         if !body.topics.is_empty() || !body.types.is_empty() {
-            return Err(wrong("plan.handlers replaces topics and types; leave them out"));
+            return Err(wrong("plan.handlers replaces topics and types; omit them"));
         }
         return options.handlers.iter().map(|it| handler(it, policy)).collect();
     }
@@ -301,12 +301,13 @@ fn handlers(body: &LeaseRequest, options: &PlanRequest) -> Result<Vec<PlannedHan
 
 fn handler(body: &HandlerRequest, default: HandlerPolicy) -> Result<PlannedHandler, Problem> {
     if body.schedule.is_some() && (body.topic.is_some() || body.kind.is_some()) {
-        return Err(wrong("the handler of a schedule has neither a topic nor a type"));
+        return Err(wrong("a schedule handler cannot have a topic or a type"));
     }
     let is_fired = body.kind.as_deref().is_some_and(Plan::is_fired);
     if body.schedule.is_none() && body.topic.is_none() != is_fired {
         return Err(wrong(format!(
-            "each handler has a topic, except the handlers of {TIMER_TYPE}, {WORKFLOW_TIMER_TYPE} and {ANSWERS_TYPE_PREFIX}TYPE"
+            "each handler needs a topic, except the handlers for {TIMER_TYPE}, {WORKFLOW_TIMER_TYPE} and \
+             {ANSWERS_TYPE_PREFIX}TYPE"
         )));
     }
     let policy = HandlerPolicy {
@@ -393,7 +394,7 @@ fn check_names(plan: &Plan) -> Result<(), Problem> {
         .find(|it| !is_word(it) || [EXPIRY_TYPE, ANY_TYPE].contains(&it.as_str()))
     {
         return Err(wrong(format!(
-            "types has {kind:?}, which is no type such as user.signed_up.v1"
+            "types contains {kind:?}, which is not a valid type such as user.signed_up.v1"
         )));
     }
     within("the length of plan.propagate", plan.propagated.len() as u64, 0..=PROPAGATED_MAX)?;
@@ -407,7 +408,7 @@ fn check_workflows(plan: &Plan) -> Result<(), Problem> {
     if plan.workflows.is_empty() {
         return check_mistakes(&[(
             plan.state_version.is_none() && plan.handles(WORKFLOW_TIMER_TYPE),
-            "a handler of workflow timers needs plan.state_version",
+            "a workflow timer handler needs plan.state_version",
         )]);
     }
     if n_workflow_filters(&plan.workflows) > GROUP_TYPES_MAX {
@@ -447,8 +448,8 @@ fn check_options(plan: &Plan) -> Result<(), Problem> {
             "a stateful service cannot broadcast, because all instances share its state",
         ),
         (is_stateful && is_batched, "a stateful service cannot have a batch handler"),
-        (!is_stateful && plan.handles_timers(), "a handler of timers needs plan.state_version"),
-        (!is_stateful && handles_answers, "a handler of answers needs plan.state_version"),
+        (!is_stateful && plan.handles_timers(), "a timer handler needs plan.state_version"),
+        (!is_stateful && handles_answers, "an answer handler needs plan.state_version"),
         (is_batched && plan.workers.is_none(), "a batch handler needs plan.workers"),
         (may_be_silent && plan.workers.is_none(), "max_silence_ms needs plan.workers"),
     ];

@@ -274,7 +274,7 @@ fn read_object(json: &str, line: usize) -> Result<EventRequest<'_>, Problem> {
         at_line(Problem::new(error_codes::BAD_EVENT, format!("deliver_at: {why}")))
     })?;
     if time_ms.is_some() && deliver_at.is_some() {
-        let detail = "an event with deliver_at has no other time: leave out time";
+        let detail = "an event with deliver_at cannot also have time; omit time";
         return Err(at_line(Problem::new(error_codes::BAD_EVENT, detail)));
     }
     let data_base64 = body.data_base64.as_ref().map(|text| &*text.0);

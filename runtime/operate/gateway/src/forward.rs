@@ -81,7 +81,7 @@ pub(crate) fn write_post(uri: String, caller: &Caller, identity: &Identity, body
 
 pub(crate) fn read_response(response: Bytes) -> Result<Response, Problem> {
     let read = split::<ResponseHead>(response).and_then(|(head, body)| head.response(body));
-    let detail = "the response of the other node is invalid";
+    let detail = "the other node's response is invalid";
     read.ok_or_else(|| Problem::new(error_codes::COMMAND_UNKNOWN, detail))
 }
 
@@ -99,8 +99,8 @@ pub(crate) async fn answer(ours: TowerToHyperService<Router>, request: Bytes) ->
         Ok(body) => (ResponseHead::new(parts.status, &parts.headers), body.to_bytes()),
         Err(_) => {
             let detail = format!(
-                "response of more than {FORWARDED_BYTES_MAX} bytes cannot be forwarded; ask the \
-                 leader itself"
+                "response of more than {FORWARDED_BYTES_MAX} bytes cannot be forwarded; send the request directly to \
+                 the leader"
             );
             let problem = Problem::new(error_codes::DEFECT, detail).into_response();
             let (parts, body) = problem.into_parts();

@@ -125,7 +125,7 @@ fn media_type(headers: &HeaderMap) -> Result<&str, Problem> {
     if let Some(coding) = text(headers, header::CONTENT_ENCODING)
         && !coding.eq_ignore_ascii_case("identity")
     {
-        let detail = "content-encoding is not supported; send the body as it is";
+        let detail = "content-encoding is not supported; send the body uncompressed";
         return Err(Problem::new(error_codes::CONTENT_TYPE, detail));
     }
     if headers.get_all(header::CONTENT_TYPE).iter().count() > 1 {

@@ -54,7 +54,7 @@ pub(crate) fn payload<'a>(
         .map_err(|error| wrong_shape(&format!("data_base64 is not base64: {error}")))?;
     // A user who edits `data` of an event that also has `data_base64` must not get the old bytes.
     if data.is_some_and(|data| !tokens(data.get().as_bytes()).eq(tokens(&bytes))) {
-        return Err(wrong_shape("data and data_base64 differ: leave out one of them"));
+        return Err(wrong_shape("data and data_base64 differ; send only one of them"));
     }
     Ok(bytes.into())
 }

@@ -136,7 +136,7 @@ impl RequestHandler {
             authorize(&caller, Target::of(matched, head.uri.path()), node).await?;
         if head.headers.get(CLUSTER).is_some_and(|meant| *meant != self.cluster) {
             let cluster = node.cluster_id();
-            let detail = format!("the header {CLUSTER} names another cluster than {cluster}");
+            let detail = format!("the header {CLUSTER} names a cluster other than {cluster}");
             return Err(Problem::new(error_codes::OTHER_HISTORY, detail));
         }
         if let Some(secret) = caller.sent_secret() {

@@ -329,7 +329,7 @@ impl<'a> Socket<'a> {
             ClientMessage::Cancel(id) => drop(self.open.remove(&id)),
             ClientMessage::Request { id, is_lazy, head, body } => {
                 if self.open.contains_key(&id) {
-                    let reason = format!("the id {id} belongs to an open request");
+                    let reason = format!("the ID {id} is already used by an open request");
                     return Err(End::closed(CloseCode::POLICY_VIOLATION, reason));
                 }
                 let incoming = Incoming {
@@ -477,7 +477,7 @@ impl<'a> Socket<'a> {
                 self.reject_open(&refusal, |kind| kind == RequestKind::Subscription);
                 self.closing.get_or_insert_with(|| Closing {
                     refusal,
-                    end: End::closed(CloseCode::GOING_AWAY, "the node stops"),
+                    end: End::closed(CloseCode::GOING_AWAY, "the node is stopping"),
                     deadline: None,
                 });
             }

@@ -42,7 +42,7 @@ function page() {
     return h(
       'p.soft',
       { key: 'wait' },
-      state.link === 'lost' ? 'The node does not respond. Trying again…' : 'Connecting…',
+      state.link === 'lost' ? 'The node is not responding. Retrying…' : 'Connecting…',
     );
   switch (first) {
     case 'topics':
@@ -75,10 +75,10 @@ function tokenPage() {
   return h(
     'form.headline',
     { key: 'token', onsubmit: submit },
-    h('h1', 'This node needs a token.'),
-    h('p', 'Enter the secret of your credential, or the token from the setting http.token.'),
+    h('h1', 'This node requires a token.'),
+    h('p', "Enter your credential's secret, or the token from the http.token setting."),
     sessionStorage.getItem('token')
-      ? h('p.bad', { role: 'alert' }, `The node has refused this token: ${state.refusal}.`)
+      ? h('p.bad', { role: 'alert' }, `The node rejected this token: ${state.refusal}.`)
       : null,
     h(
       'div.actions',
@@ -90,10 +90,10 @@ function tokenPage() {
 
 const ROLES = {
   viewer:
-    'You can look at the whole cluster, and change nothing. Payloads, state and error texts are hidden.',
+    'You have read-only access to the whole cluster. Payloads, state and error messages are hidden.',
   reader:
-    'You can look at the whole cluster, with payloads, state and error texts, and change nothing.',
-  team: 'You can look at the whole cluster. You can read and operate only your services and the topics that you own, and your changes are recorded.',
+    'You have read-only access to the whole cluster, including payloads, state and error messages.',
+  team: 'You can view the whole cluster, but you can read and operate only your own services and topics. Your changes are recorded.',
   admin: 'You can see and change everything. Your changes are recorded.',
 };
 
@@ -103,10 +103,10 @@ function openCaller() {
   openDialog(() =>
     h(
       'div',
-      h('h2', `${name ?? 'The token of the nodes'} has the role ${role}`),
+      h('h2', `${name ?? "The nodes' token"} has the ${role} role`),
       h('p', ROLES[role]),
       line('Your services', Object.keys(consume)),
-      line('You own the topics', own),
+      line('Your topics', own),
       line(own.length ? 'You can also publish to' : 'You can publish to', publish),
       expiresAt
         ? h('p', `Your credential expires on ${new Date(expiresAt).toLocaleString()}.`)
@@ -194,7 +194,7 @@ function frame() {
       ? h(
           'p.disconnected',
           { key: 'disconnected', role: 'status' },
-          `Disconnected for ${age(Date.now() - state.tickAt)}. This is the last known state. Trying again…`,
+          `Disconnected for ${age(Date.now() - state.tickAt)}. This is the last known state. Reconnecting…`,
         )
       : null,
     h('main', { key: 'main' }, page()),
@@ -276,15 +276,15 @@ const HELP = [
   ['g then m t s w d c', 'map, topics, services, workflows, dead letters, cluster'],
   ['/', 'search'],
   ['j k', 'next and previous row'],
-  ['Enter', 'open it'],
-  ['Esc', 'one level up'],
-  ['?', 'these keys'],
+  ['Enter', 'open the selected row'],
+  ['Esc', 'go up one level'],
+  ['?', 'show this help'],
 ];
 const openHelp = () =>
   openDialog(() =>
     h(
       'div',
-      h('h2', 'Keys'),
+      h('h2', 'Keyboard shortcuts'),
       h(
         'dl.pairs',
         HELP.map(([keys, text]) => [

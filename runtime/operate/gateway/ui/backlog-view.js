@@ -24,10 +24,10 @@ export function backlogView({ main }) {
     h('h2', 'Waiting events'),
     h(
       'p.soft',
-      count(nWaiting, 'event waits', 'events wait'),
+      count(nWaiting, 'event is waiting', 'events are waiting'),
       // The oldest event may be one that runs.
       backlog.running
-        ? `, besides ${number(backlog.running)} running.`
+        ? `, with ${number(backlog.running)} more running.`
         : `, the oldest for ${age(oldest)}.`,
       backlog.events && backlog.unread
         ? ` The reasons below cover the first ${number(backlog.events)}.`
@@ -55,7 +55,7 @@ export function backlogView({ main }) {
       ),
     ),
     table(
-      [h('th', 'Key'), h('th', 'Waits for'), h('th.number', 'Events')],
+      [h('th', 'Key'), h('th', 'Waiting for'), h('th.number', 'Events')],
       backlog.keys.map(keyRow),
     ),
   );

@@ -33,7 +33,7 @@ export function bridgeView(service) {
   const there = h('code', `${url} ${remote}`.trim());
   const here = topics.includes('*') ? 'all topics' : h('code', topics.join(', '));
   const [from, to] = isInbound(service) ? [there, here] : [here, there];
-  const last = last_copied_at ? `, the last one by ${node}, ${since(last_copied_at)} ago` : '';
+  const last = last_copied_at ? `, most recently on ${node}, ${since(last_copied_at)} ago` : '';
   return h(
     'section',
     h('h2', kindOf(bridge)),

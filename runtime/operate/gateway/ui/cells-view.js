@@ -33,7 +33,7 @@ export function cellsView() {
     list?.unowned.length
       ? h(
           'p.bad',
-          `No answering cell owns the partitions ${ranges(list.unowned)}. Their events wait.`,
+          `No reachable cell owns partitions ${ranges(list.unowned)}. Their events are waiting.`,
         )
       : null,
     list
@@ -49,7 +49,7 @@ export function cellsView() {
               h('th', 'Partitions'),
               h('th.wide-only', { title: 'Events that its services have yet to handle' }, 'Lag'),
               h('th', { title: 'Events that the broker has not confirmed' }, 'Unsent'),
-              h('th', { title: 'Messages that wait for it at the broker' }, 'Unread'),
+              h('th', { title: 'Messages waiting for this cell at the broker' }, 'Unread'),
               h('th.fill', 'Moves and problems'),
             ),
           ),
@@ -70,7 +70,7 @@ function row({ number: own, cell, error, nodes, nodes_up: up, lag, problems }, a
       'tr',
       { key: own },
       name,
-      h('td.bad', 'does not answer'),
+      h('td.bad', 'not responding'),
       h('td.soft', { colspan: 6 }, h('div.cut', { title: error }, prose(error ?? ''))),
     );
   return h(

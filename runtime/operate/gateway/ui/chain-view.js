@@ -70,7 +70,7 @@ export function chainView({ value: chain, error }, current) {
   /** @param {Api.ChainEvent} step */
   const goesOn = (step) => step.pending_timers || step.request?.ticket_expires_at;
   if (events.length === 1 && !goesOn(events[0]) && !gaps.length)
-    return section(h('p.soft', 'No event has led to this event, and none has followed from it.'));
+    return section(h('p.soft', 'This event has no upstream or downstream events.'));
   const roots = events.filter((step) => !step.cause);
   return section(
     roots.map((root) => h('ol', storyOf(treeOf(root, events, current)))),
@@ -136,7 +136,7 @@ function stepView(step, isCurrent) {
           )
         : null,
       step.request?.ticket_expires_at
-        ? h('span.soft', `its ticket is open, and expires ${until(step.request.ticket_expires_at)}`)
+        ? h('span.soft', `its ticket is open and expires ${until(step.request.ticket_expires_at)}`)
         : null,
       groups.length ? null : h('span.soft', 'no subscribers'),
     ),

@@ -94,18 +94,14 @@ export function clusterPage() {
                 'p.soft',
                 state.tick.instances.length
                   ? 'All services run in instances.'
-                  : 'No service runs inside a node.',
+                  : 'No services run inside a node.',
               ),
         ),
         treeView(),
       ),
       h(
         'div',
-        recordView(
-          'Incidents',
-          incidents,
-          'There has been no incident since the nodes were started.',
-        ),
+        recordView('Incidents', incidents, 'No incidents since the nodes started.'),
         changes.length ? recordView('Changes by operators', changes) : null,
       ),
     ),
@@ -156,14 +152,14 @@ function nodeView(node, hasOthers) {
           node.entries_behind > 1000 && count(node.entries_behind, 'log entry', 'log entries'),
         ],
         ['In flight', node.bytes_in_flight > 1e6 && bytes(node.bytes_in_flight)],
-        ['Admits instances on', node.instances_address],
+        ['Accepts instances on', node.instances_address],
         ['Elections won', hasOthers && node.elections_won],
       ]
     : [
         ['Down for', node.state_since && since(node.state_since)],
         [
           'Behind',
-          `${count(node.entries_behind, 'log entry', 'log entries')}; it will catch up by itself`,
+          `${count(node.entries_behind, 'log entry', 'log entries')}; it will catch up automatically`,
         ],
       ];
   return h(
@@ -200,7 +196,7 @@ function nodeView(node, hasOthers) {
         )
       : node.can_revive
         ? h('code.command', `tidings logs ${node.name}\ntidings chaos revive ${node.name}`)
-        : h('p', 'Read its log on its machine, then start it again.'),
+        : h('p', 'Check the log on its machine, then restart it.'),
     hasOthers && !node.drain
       ? h(
           'div.actions',
@@ -227,9 +223,9 @@ function restoredView({
     h('h2', 'Restored'),
     h(
       'p.soft.intro',
-      'This cluster comes from the cluster ',
+      'This cluster was restored from cluster ',
       h('code', lost),
-      '. Repeat the erasures and revocations that were made there after these times.',
+      '. Repeat any erasures and revocations made there after these times.',
     ),
     h(
       'dl.pairs',

@@ -14,9 +14,9 @@ const REASONS = {
   fatal: 'fatal error',
   attempts_exhausted: 'all attempts failed',
   undecodable: 'cannot be decoded',
-  operator: 'given up by an operator',
+  operator: 'dead-lettered by an operator',
   process_crashed: 'its handler crashed the process',
-  waited_too_long: 'its handler asked to wait for too long',
+  waited_too_long: 'its handler asked to wait too long',
   wrong_topic: 'its type belongs to another topic',
   unstorable: 'its result cannot be stored',
 };
@@ -44,7 +44,7 @@ export function deadLettersPage(group, topic, offset) {
       h(
         'div.empty',
         h('b', 'No dead letters.'),
-        'An event becomes a dead letter when all attempts failed, or when its handler returned a fatal error. It is stored with its payload and the error until you redrive or discard it.',
+        'An event becomes a dead letter when all its attempts fail or its handler returns a fatal error. It is stored with its payload and the error until you redrive or discard it.',
       ),
     );
   }
@@ -70,14 +70,14 @@ export function deadLettersPage(group, topic, offset) {
     value.more
       ? h(
           'p.notice',
-          `The first ${number(letters.length)} are shown. Redrive all of a service slowly: `,
+          `Showing the first ${number(letters.length)}. To redrive all of a service's dead letters at a limited rate: `,
           h('code', command(`tidings dead redrive ${letters[0].service} --all --rate 100`)),
         )
       : null,
     topic && !named
       ? h(
           'p.notice',
-          `${position(topic, { offset })} is no dead letter of ${group}. It may have been redriven or discarded.`,
+          `${position(topic, { offset })} is not a dead letter in ${group}. It may have been redriven or discarded.`,
         )
       : null,
     h(
@@ -219,7 +219,7 @@ function letterView(letter) {
     h('p.bad', message),
     h(
       'p.soft',
-      `Dead letter of ${group} for ${since(letter.dead_at)}, after ${count(attempts, 'attempt')}.`,
+      `Dead-lettered in ${group} ${since(letter.dead_at)} ago, after ${count(attempts, 'attempt')}.`,
     ),
     stackView(letter.trace),
     stepsView(letter),
@@ -244,7 +244,7 @@ function letterView(letter) {
     isMisplaced(letter)
       ? h(
           'p.soft',
-          'The service takes this type only from another topic. Publish the event there, and discard this dead letter.',
+          'The service accepts this type only from another topic. Publish the event there, and discard this dead letter.',
         )
       : null,
     h(

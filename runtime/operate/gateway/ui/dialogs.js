@@ -52,13 +52,13 @@ export function closeDialog() {
  * @param {Api.Problem} problem
  */
 function showFailure(problem) {
-  if (problem.status !== 403) return say(`Not done: ${problem.detail ?? problem}`);
+  if (problem.status !== 403) return say(`Failed: ${problem.detail ?? problem}`);
   openDialog(() =>
     h(
       'div',
       { role: 'alert' },
-      h('h2', 'You may not do this'),
-      h('p', `Nothing was done: ${problem.detail}.`),
+      h('h2', 'Permission denied'),
+      h('p', `Nothing was changed: ${problem.detail}.`),
       state.caller.role === 'admin'
         ? null
         : h('p.soft', 'Ask an administrator to do it, or to change your credential.'),
@@ -96,12 +96,12 @@ export const resume = (group) =>
 export const retryAll = (group) =>
   run(
     post(`/v1/services/${group}/retry`, { all: true }),
-    ({ retried }) => `${count(retried, 'event')} of ${group} retried now.`,
+    ({ retried }) => `Retrying ${count(retried, 'event')} in ${group} now.`,
   );
 export const restart = (service) =>
   run(
     post(`/v1/services/${service}/restart`),
-    ({ nodes }) => `${service} restarts on ${nodes.join(', ')}.`,
+    ({ nodes }) => `Restarting ${service} on ${nodes.join(', ')}.`,
   );
 
 /** Repeats a command that cannot be carried out yet, for as long as its dialog is open. */
@@ -159,7 +159,7 @@ function confirm({ title, text, line, label, isBad, action }) {
 export const openPause = (group) =>
   confirm({
     title: `Pause ${group}?`,
-    text: 'Events in flight are finished, and no others are delivered until you resume the service, even after a restart. New events stay pending.',
+    text: 'In-flight events will finish. No others are delivered until you resume the service, even after a restart. New events stay pending.',
     line: `tidings service pause ${group}`,
     label: 'Pause',
     action: () => run(post(`/v1/services/${group}/pause`), () => `${group} is paused.`),
@@ -168,19 +168,19 @@ export const openPause = (group) =>
 export const openRunSchedule = (name) =>
   confirm({
     title: `Run ${name} now?`,
-    text: 'An extra tick is published. The next due time stays as it is.',
+    text: 'This publishes an extra tick. The next scheduled time does not change.',
     line: `tidings schedule run ${name}`,
     label: 'Run now',
-    action: () => run(post(`/v1/schedules/${name}/run`), () => `${name} has ticked.`),
+    action: () => run(post(`/v1/schedules/${name}/run`), () => `Published a tick for ${name}.`),
   });
 
 export const openDrain = (node) =>
   confirm({
     title: `Drain ${node}?`,
-    text: 'It finishes its events, and other nodes take over its services and leadership. It stays a replica until you stop it, and works again after a restart.',
+    text: 'The node finishes its in-flight events, and other nodes take over its services and leadership. It remains a replica until you stop it, and takes on work again after a restart.',
     line: `tidings node drain ${node}`,
     label: 'Drain',
-    action: () => run(post(`/v1/nodes/${node}/drain`), () => `${node} hands over its work.`),
+    action: () => run(post(`/v1/nodes/${node}/drain`), () => `${node} is handing over its work.`),
   });
 
 /** Replaces a lost node by one that has joined and does not vote yet. */
@@ -196,7 +196,7 @@ export function openReplace(node) {
         h('h2', `Replace ${node}`),
         h(
           'p',
-          `Add a new node first. It receives the log, and can then take over the vote of ${node}.`,
+          `Add a new node first. Once it has received the log, it can replace ${node} as a voter.`,
         ),
         h('code.command', command('tidings node add')),
         h('div.actions', h('button.button.primary', 'Close')),
@@ -206,7 +206,7 @@ export function openReplace(node) {
   }
   confirm({
     title: `Replace ${node} with ${spares[0]}?`,
-    text: `${node} is removed for good: its data directory can never be used again.`,
+    text: `${node} will be removed permanently. Its data directory can never be used again.`,
     line: `tidings node replace ${node} --with ${spares[0]}`,
     label: 'Replace',
     isBad: true,
@@ -256,7 +256,7 @@ export async function inSteps(path, body, field) {
     if (!step.cursor) return { ...step, [field]: total };
     if (step.cursor === cursor)
       throw {
-        detail: `${number(total)} ${field}, but the rest must wait until earlier redriven events are settled. Repeat this later, or use the command, which waits.`,
+        detail: `${number(total)} ${field}, but the rest must wait until earlier redriven events are settled. Try again later, or use the CLI, which waits for them.`,
       };
     if (!body.dry_run) say(`${number(total)} ${field} so far…`);
     cursor = step.cursor;
@@ -271,7 +271,7 @@ export function openRedrive(group, selection) {
   const send = (body) => inSteps(`/v1/services/${group}/dead/redrive`, body, 'redriven');
   countAndConfirm(send, selection, ({ redriven }) => ({
     title: `Redrive ${count(redriven, 'event')} to ${group}?`,
-    text: 'Each gets all its attempts again, and keeps its recorded steps. Those that fail again become dead letters again.',
+    text: 'Each event gets a fresh set of attempts and keeps its recorded steps. Events that fail again return to the dead letters.',
     line: `tidings dead redrive ${group} ${flagsOf(selection)}`,
     label: 'Redrive',
     action: () =>
@@ -309,7 +309,8 @@ export function openDiscard(group, selection) {
 function unstoppedText({ refused, in_other_cells: remote, may_continue: mayContinue }) {
   let text = refused ? ` ${count(refused, 'request')} could not be cancelled.` : '';
   if (remote) text += ` That includes ${number(remote)} in other cells.`;
-  if (mayContinue) text += ` ${count(mayContinue, 'job')} with a failed step may run to the end.`;
+  if (mayContinue)
+    text += ` ${count(mayContinue, 'job')} with a failed step may run to completion.`;
   return text;
 }
 
@@ -336,7 +337,7 @@ export function openCancel(group, { topic, offset }, key) {
     }
     return outcome === 'too_late'
       ? `Too late: ${group} had already finished with ${isWholeKey ? 'this key' : where}.`
-      : `${count(cancelled, 'event')} cancelled in ${group}.${wasRunning ? ' A handler may have done a part of its work.' : ''}`;
+      : `${count(cancelled, 'event')} cancelled in ${group}.${wasRunning ? ' A handler may have done part of its work.' : ''}`;
   };
   const onsubmit = onSubmit(() =>
     run(
@@ -353,7 +354,7 @@ export function openCancel(group, { topic, offset }, key) {
       h('h2', `Cancel ${where} in ${group}?`),
       h(
         'p',
-        'A running handler is interrupted, and what it has done so far stays done. A handler with steps runs again to compensate. The event does not become a dead letter, so it cannot be redriven. Other services still get it.',
+        'A running handler is interrupted, but its work so far is not undone. A handler with steps runs again to compensate. The event does not become a dead letter, so it cannot be redriven. Other services still receive it.',
       ),
       state.tick.services.some((it) => it.name === group && it.runs)
         ? h(
@@ -365,7 +366,7 @@ export function openCancel(group, { topic, offset }, key) {
         ? h(
             'label.option',
             h('input', { type: 'checkbox', onchange: choose }),
-            h('span', 'Cancel all unfinished events of the key ', h('code', printable(key))),
+            h('span', 'Cancel all unfinished events for key ', h('code', printable(key))),
           )
         : null,
       h(
@@ -387,7 +388,7 @@ export function openForget(group, topic, type) {
   const send = (body) => request('POST', path, body);
   countAndConfirm(send, { topic, type }, ({ waiting_events: events, waiting_keys: keys }) => ({
     title: `Make ${group} forget ${type} in ${topic}?`,
-    text: `Waiting for this type: ${count(events, 'event')} in ${count(keys, 'key')}. Events of this type, also later ones, will be acknowledged unhandled. Other events will be delivered.`,
+    text: `Waiting for this type: ${count(events, 'event')} in ${count(keys, 'key')}. Events of this type, including future ones, will be acknowledged without being handled. Other events will be delivered.`,
     line: `tidings service forget ${group} --type ${quote(type)} --topic ${quote(topic)}`,
     label: 'Forget',
     isBad: true,
@@ -408,7 +409,7 @@ const EMITS = {
 /** Says what other services get during a replay, of which `silent` events emit nothing. */
 function emitsText(silent, emits) {
   if (emits === EMITS.again)
-    return ' Handlers emit again, so other services get those events a second time.';
+    return ' Handlers emit again, so other services receive those events a second time.';
   return silent
     ? ` ${count(silent, 'event')} handled before will emit nothing, except those that had no handler.`
     : '';
@@ -422,9 +423,9 @@ function sideEffectsText(effects) {
 
 /** @param {Partial<Api.Seek | Api.ResetTopic>} replay */
 function cancelledText({ topic, cancelled, forgotten }) {
-  const kept = cancelled ? ` ${count(cancelled, 'event')} of ${topic} will stay cancelled.` : '';
+  const kept = cancelled ? ` ${count(cancelled, 'event')} in ${topic} will stay cancelled.` : '';
   return forgotten
-    ? `${kept} ${count(forgotten, 'old event')} of ${topic} will run even if cancelled.`
+    ? `${kept} ${count(forgotten, 'old event')} in ${topic} will run even if cancelled.`
     : kept;
 }
 
@@ -438,7 +439,7 @@ function openReset(group, emits) {
   /** @param {Api.ResetTopic} topic */
   const ofTopic = ({ topic, missing }) =>
     missing
-      ? ` Retention has deleted ${count(missing, 'event')} of ${topic}, which the new state will lack.`
+      ? ` Retention has deleted ${count(missing, 'event')} from ${topic}, so the new state will be incomplete.`
       : '';
   countAndConfirm(
     send,
@@ -451,7 +452,7 @@ function openReset(group, emits) {
       topics,
     }) => ({
       title: `Reset the state of ${group}?`,
-      text: `Deletes ${count(keys, 'key')} and ${count(dead, 'dead letter')}.${sideEffectsText(effects)} The state is built anew from ${count(
+      text: `Deletes ${count(keys, 'key')} and ${count(dead, 'dead letter')}.${sideEffectsText(effects)} The state is rebuilt from ${count(
         sum(topics, (it) => it.delivers),
         'event',
       )}.${emitsText(
@@ -464,7 +465,7 @@ function openReset(group, emits) {
       action: () =>
         run(
           () => send({}),
-          () => `${group} builds its state anew.`,
+          () => `${group} is rebuilding its state.`,
         ),
     }),
   );
@@ -531,7 +532,7 @@ export function openSeek(group) {
     text += cancelledText(form.effect);
     if (skips) text += ` Skips ${count(skips, 'pending event')}.`;
     if (dead) text += ` Deletes ${count(dead, 'dead letter')}.`;
-    return (text + sideEffectsText(effects)).trim() || 'The service is there already.';
+    return (text + sideEffectsText(effects)).trim() || 'The service is already at this position.';
   };
   const onsubmit = onSubmit(() =>
     run(
@@ -557,7 +558,7 @@ export function openSeek(group) {
         ),
         h(
           'label',
-          'To an offset, start, end, a time or an age',
+          'Position: offset, start, end, time or age',
           h('input', { value: form.to, oninput: set('to') }),
         ),
       ),
@@ -569,7 +570,7 @@ export function openSeek(group) {
       ),
       appliesTwice()
         ? [
-            h('p.warn', 'They change the state of their keys a second time.'),
+            h('p.warn', 'Redelivered events are applied to the state a second time.'),
             h(
               'p',
               h(
@@ -643,11 +644,11 @@ export function openRetention({ name, retention }) {
     problem?.detail ??
     (events
       ? `Deletes ${count(events, 'event')} (${bytes(size)}) now.${sideEffectsText(effects)} This cannot be undone.`
-      : 'Deletes no event now.');
+      : 'No events will be deleted now.');
   const onsubmit = onSubmit(() =>
     run(
       () => request('PUT', path, body()),
-      () => `The retention of ${name} is changed.`,
+      () => `Retention updated for ${name}.`,
     ),
   );
   openDialog(() => {
@@ -656,7 +657,7 @@ export function openRetention({ name, retention }) {
     return h(
       'form',
       { onsubmit },
-      h('h2', `Retention of ${name}`),
+      h('h2', `Retention for ${name}`),
       h(
         'div.fields',
         field('Age, such as 30d or forever', 'age', 'default'),

@@ -99,7 +99,7 @@ export function eventPage(idOrTopic, offset) {
               ? h('a.code.as-sent', { href: keyLink(event.key) }, h('u', printable(event.key)))
               : 'none, so it is not ordered',
           ),
-          pair('Id', h('span.code', event.id)),
+          pair('ID', h('span.code', event.id)),
           (event.headers ?? []).map(([name, value]) => pair(name, h('span.code.as-sent', value))),
         ),
         h('pre.data', payloadBlock(event)),
@@ -276,7 +276,7 @@ function groupRow(topic, event, group, scale) {
         : null,
       group.progress ? progressView(group.progress) : null,
       group.waits_for && !showsNextAttempt ? waitView(group.waits_for) : null,
-      group.is_cancelling ? h('p', 'Cancelling: its compensation has not finished.') : null,
+      group.is_cancelling ? h('p', 'Cancelling: compensation has not finished yet.') : null,
       group.cancelled_at
         ? h(
             'p',
@@ -318,7 +318,7 @@ function waitView(wait) {
     wait.offset === undefined
       ? null
       : h('a', { href: `#/at/${wait.topic}/${offsetOf(wait)}` }, 'Show that event');
-  return h('p', `It waits for ${wait.text}. `, link);
+  return h('p', `Waiting for ${wait.text}. `, link);
 }
 
 /**

@@ -85,7 +85,7 @@ class Reader {
  */
 export function parseResponse(text) {
   const error = jsonError(text);
-  if (error) throw { detail: `the response is not JSON: ${error}` };
+  if (error) throw { detail: `the response is not valid JSON: ${error}` };
   return readValue(new Reader(text), null);
 }
 

@@ -78,12 +78,15 @@ export function keyPage(key, notice = null) {
     left.length && !isRunning
       ? h(
           'div.actions',
-          h('span.soft', `Older events of ${count(left.length, 'topic')} are not searched yet.`),
+          h(
+            'span.soft',
+            `Older events in ${count(left.length, 'topic')} have not been searched yet.`,
+          ),
           h('button.button', { onclick: () => searchOlder(search) }, 'Search older events'),
         )
       : null,
     atBroker.length
-      ? h('p.soft', `Topics at a broker cannot be searched: ${atBroker.join(', ')}.`)
+      ? h('p.soft', `Topics stored on a broker cannot be searched: ${atBroker.join(', ')}.`)
       : null,
   );
 }

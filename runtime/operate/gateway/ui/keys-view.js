@@ -22,7 +22,7 @@ export function keysView({ name, main }) {
     prefix = event.target.value;
     update();
   };
-  const label = 'Keys that start with';
+  const label = 'Filter by key prefix';
   return h(
     'div.columns.keys',
     { key: 'keys' },
@@ -51,7 +51,7 @@ export function keysView({ name, main }) {
     ),
     h(
       'section',
-      h('div.title', h('h2', 'Timers'), h('span.soft', 'the next one first')),
+      h('div.title', h('h2', 'Timers'), h('span.soft', 'soonest first')),
       pageView(
         main.name,
         'timers',
@@ -78,7 +78,6 @@ function pageView(group, list, headers, row) {
     value[list].length
       ? h('table', h('thead', h('tr', headers)), h('tbody', value[list].map(row)))
       : h('p.soft', value.cursor ? `This page has no ${list}.` : `There are no ${list}.`),
-    value.cell ? h('p.soft', `This list has only the ${list} of cell ${value.cell}.`) : null,
     pagerView(path, value.cursor),
   ];
 }

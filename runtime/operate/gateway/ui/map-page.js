@@ -73,8 +73,11 @@ function headline(worst) {
   if (state.link === 'lost') {
     return h(
       'div.headline',
-      h('h1', 'The node does not respond.'),
-      h('p', 'This is the last known state. See the log of the node, or open another one.'),
+      h('h1', 'The node is not responding.'),
+      h(
+        'p',
+        "This is the last known state. Check the node's log, or open the dashboard on another node.",
+      ),
       h('code.command', command('tidings status')),
     );
   }
@@ -113,7 +116,7 @@ function headline(worst) {
     h(
       'p',
       published > 0
-        ? `${perSecond(published)} events per second go to ${count(readers, 'service')}. ${rule}`
+        ? `${perSecond(published)} events per second are flowing to ${count(readers, 'service')}. ${rule}`
         : `No events are being published${isRetrying || nTimers ? '' : ', and none are pending'}.`,
       nTimers ? ` ${count(nTimers, 'timer is', 'timers are')} pending.` : null,
     ),
@@ -146,11 +149,7 @@ function workHeadline(busy) {
     h('p', `This work is in ${where}. All other events are handled${exceptions()}. `, runsText()),
     h(
       'div.actions',
-      h(
-        'a.button.primary',
-        { href: `#/services/${oldest.name}` },
-        `Show the work of ${oldest.name}`,
-      ),
+      h('a.button.primary', { href: `#/services/${oldest.name}` }, `Show work in ${oldest.name}`),
       h('button.button', { onclick: () => openPublish() }, 'Publish an event'),
     ),
   );
@@ -281,7 +280,7 @@ function withoutEvents() {
   const filled = ownTopics().filter((topic) => topic.end > topic.start);
   if (!filled.length) return 'No events yet.';
   if (filled.some((topic) => canRead(topic.name))) return 'Loading…';
-  return `The role ${state.caller.role} does not show the events of these topics.`;
+  return `The ${state.caller.role} role cannot read events in these topics.`;
 }
 
 /** This page is often left open on a wall, so it shows neither payloads nor keys. */

@@ -428,7 +428,7 @@ export function legend(eventsPerDot) {
       ? h(
           'a',
           { href: '#/topics' },
-          `The ${TOPICS_MAX} busiest of ${number(topics.length)} topics are shown.`,
+          `Showing the ${TOPICS_MAX} busiest of ${number(topics.length)} topics.`,
         )
       : null,
     nodes.length > 1

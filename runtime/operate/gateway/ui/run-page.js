@@ -222,7 +222,7 @@ function signalsView({ signals }) {
     'section.signals',
     { key: 'signals' },
     h('h2', 'Buffered signals'),
-    h('p.soft.intro', 'These signals have arrived, and wait for a matching receive.'),
+    h('p.soft.intro', 'These signals have arrived and are waiting for a matching receive.'),
     h(
       'table',
       h('thead', h('tr', h('th', 'Type'), h('th', 'Data'), h('th.number', 'Arrived'))),

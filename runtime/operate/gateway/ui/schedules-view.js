@@ -6,7 +6,7 @@ import { age } from './format.js';
 import { get, state } from './store.js';
 
 const ROWS_MAX = 200;
-const DELAYS = { waiting: 'waits for the last tick', late: 'overdue' };
+const DELAYS = { waiting: 'waiting on the previous tick', late: 'overdue' };
 
 /**
  * A table of the selected schedules, the next one first, or nothing if there are none.

@@ -176,7 +176,7 @@ export function openSearch(pages) {
   const note = () => {
     if (search.isPending) return 'Searching events…';
     return search.text && !search.events.length
-      ? 'No recent event of the busiest topics has this key or text.'
+      ? 'No recent events in the busiest topics match this key or text.'
       : null;
   };
   openDialog(
@@ -184,7 +184,7 @@ export function openSearch(pages) {
       h(
         'div',
         h('input', {
-          placeholder: 'Event id, key or text, service or topic',
+          placeholder: 'Event ID, key or text, service or topic',
           'aria-label': 'Search',
           oninput: onInput,
           onkeydown: onKey,

@@ -29,7 +29,7 @@ import { treeView } from './tree-view.js';
 import { workView } from './work-view.js';
 
 const IGNORED_HELP = 'no handler for the type';
-const SKIPPED_HELP = 'by choice of a handler';
+const SKIPPED_HELP = 'skipped by a handler';
 
 export function servicesPage() {
   const order = { bad: 0, warn: 1, '': 2 };
@@ -69,7 +69,7 @@ export function servicesPage() {
       : h(
           'div.empty',
           h('b', 'No services yet.'),
-          'A service appears here as soon as a program in Rust, Python or TypeScript starts it, or any other program asks for its events over HTTP.',
+          'A service appears here as soon as a program in Rust, Python or TypeScript starts it, or any other program requests its events over HTTP.',
         ),
     schedulesView(),
   );
@@ -134,7 +134,7 @@ export function servicePage(name) {
     return h(
       'div.empty',
       { key: 'missing' },
-      h('b', `There is no service ${name}.`),
+      h('b', `There is no service named ${name}.`),
       h('a', { href: '#/services' }, 'All services'),
     );
   const { main } = service;
@@ -250,7 +250,7 @@ function retryingView(service) {
       group: group.name,
     })),
   );
-  const byError = Map.groupBy(events, (event) => event.message || 'no error text');
+  const byError = Map.groupBy(events, (event) => event.message || 'no error message');
   return h(
     'section',
     h(
@@ -283,7 +283,9 @@ function retryingView(service) {
                   h('span.soft', failures(event)),
                   h(
                     'span.soft',
-                    event.next_attempt_at ? until(event.next_attempt_at) : 'waits for an operator',
+                    event.next_attempt_at
+                      ? until(event.next_attempt_at)
+                      : 'waiting for an operator',
                   ),
                 ),
               ),
@@ -316,14 +318,11 @@ function subscriptionsView(service) {
     hasMissing
       ? h(
           'p.soft.intro',
-          'Some events are missing: retention, compaction or an erasure had removed them before the service reached them.',
+          'Some events are missing: retention, compaction or an erasure removed them before the service reached them.',
         )
       : null,
     all.some((it) => it.silent_until)
-      ? h(
-          'p.soft.intro',
-          'The service is replaying. Events that it has handled before emit nothing.',
-        )
+      ? h('p.soft.intro', 'The service is replaying. Previously handled events emit nothing.')
       : null,
     h(
       'table',

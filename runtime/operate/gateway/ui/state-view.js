@@ -61,7 +61,7 @@ function stateView(
       name === null ? h('td', 'expiry, which deletes the key') : h('td.code', printable(name)),
       timerState === 'dead'
         ? h('td.bad', h('a', { href: '#/dead' }, h('u', 'dead letter')), '; needs a redrive')
-        : h('td', Date.parse(due) < now() ? 'due; waits for its handler' : until(due)),
+        : h('td', Date.parse(due) < now() ? 'due; waiting for its handler' : until(due)),
       h('td.soft.wide-only', due),
     );
   return h(
@@ -106,7 +106,13 @@ function asksView(asks) {
     'table',
     h(
       'thead',
-      h('tr', h('th', 'Open ask'), h('th', 'Answered'), h('th', 'Waits for'), h('th', 'Deadline')),
+      h(
+        'tr',
+        h('th', 'Open ask'),
+        h('th', 'Answered'),
+        h('th', 'Waiting for'),
+        h('th', 'Deadline'),
+      ),
     ),
     h('tbody', asks.map(row)),
   );

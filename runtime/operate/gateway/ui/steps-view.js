@@ -176,7 +176,7 @@ function stepRow(step, scale) {
 
 /** @param {Step} step */
 function describe(step) {
-  if (step.state === 'running') return 'Its result is not recorded yet.';
+  if (step.state === 'running') return 'Its result has not been recorded yet.';
   if (step.state === 'cancelled')
     return `Cancelled at ${clock(step.started_ms, true)}. An interrupted call may have taken effect.`;
   const started = step.calls > 1 ? 'The last recorded call started' : 'Started';

@@ -49,12 +49,12 @@ export async function request(method, path, body) {
     headers,
     body: body === undefined ? undefined : stringify(body),
   }).catch(() => {
-    throw { detail: 'the node does not respond' };
+    throw { detail: 'the node is not responding' };
   });
   if (response.status === 401) await lock(response.clone());
   if (!response.ok && !response.headers.get('content-type')?.includes('json'))
     throw {
-      detail: `a proxy in front of the node has answered with the status ${response.status}`,
+      detail: `a proxy in front of the node responded with status ${response.status}`,
     };
   const json = parseResponse(await response.text());
   if (!response.ok) throw json;
@@ -218,7 +218,7 @@ function applyChanges(previous, message) {
 async function lock(response) {
   /** @type {Partial<Api.Problem>} */
   const problem = await response.json().catch(() => ({}));
-  state.refusal = problem.detail ?? `the status is ${response.status}`;
+  state.refusal = problem.detail ?? `HTTP status ${response.status}`;
   state.link = 'locked';
   update();
 }
@@ -379,16 +379,16 @@ const STATES = {
   instance_lost: 'lost an instance',
   restarting: 'restarting',
   cannot_start: 'cannot start',
-  stuck_work: 'has stuck work',
-  stuck_cancellation: 'has a stuck cancellation',
+  stuck_work: 'stuck work',
+  stuck_cancellation: 'stuck cancellation',
   paused_keys: 'needs an operator',
-  workflow_deadlock: 'has a deadlock',
+  workflow_deadlock: 'deadlocked',
   not_running: 'not running',
-  blocking: 'blocks a thread',
-  no_handler: 'lacks a handler',
+  blocking: 'blocking a thread',
+  no_handler: 'missing a handler',
   undecodable: 'cannot decode',
   unreadable_state: 'cannot read state',
-  large_state: 'has a large state',
+  large_state: 'large state',
   asks_full: 'too many asks',
   requests_full: 'too many requests',
   steps_full: 'no capacity for steps',

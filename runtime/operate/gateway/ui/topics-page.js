@@ -98,7 +98,7 @@ export function topicsPage() {
               h('th.wide-only', 'Last hour'),
               h('th.number', 'Events'),
               h('th.number.wide-only', 'On disk'),
-              h('th.wide-only', 'Kept'),
+              h('th.wide-only', 'Retention'),
               h('th.wide-only', 'Published by'),
               h('th.fill', 'Subscribers'),
             ),
@@ -142,7 +142,7 @@ export function topicsPage() {
     matching.length > ROWS_MAX
       ? h(
           'p.soft',
-          `The first ${ROWS_MAX} of ${number(matching.length)} topics are shown. Enter a part of the name to see others.`,
+          `Showing the first ${ROWS_MAX} of ${number(matching.length)} topics. Filter by name to find others.`,
         )
       : null,
   );
@@ -156,7 +156,7 @@ function kept({ age, bytes: own, shared_bytes: shared, compact }) {
   const span = age === 'forever' ? age : `for ${age}`;
   const time = compact ? `${span}, compacted` : span;
   if (own !== null) return `${time}, up to ${bytes(own)}`;
-  return shared === null ? time : `${time}, in ${bytes(shared)} with other topics`;
+  return shared === null ? time : `${time}, sharing ${bytes(shared)} with other topics`;
 }
 
 /** @param {Api.Topic} topic */
@@ -179,7 +179,7 @@ export function topicPage(name) {
     return h(
       'div.empty',
       { key: 'missing' },
-      h('b', `There is no topic ${name}.`),
+      h('b', `There is no topic named ${name}.`),
       h('a', { href: '#/topics' }, 'All topics'),
     );
   if (view.topic !== name)
@@ -214,7 +214,7 @@ export function topicPage(name) {
     groups.length
       ? h(
           'section',
-          h('h2', 'Position of each service'),
+          h('h2', 'Service positions'),
           groups.map((group) => positionView(group, topic)),
         )
       : null,
@@ -342,8 +342,8 @@ function withoutEvents(topic, page) {
   if (!page) return 'Loading…';
   if (page.problem?.status === 403) return `The events are hidden: ${page.problem.detail}.`;
   if (page.problem) return page.problem.detail;
-  if (topic.broker) return `The broker at ${topic.broker} stores the events of this topic.`;
-  if (view.found) return 'No event matches.';
+  if (topic.broker) return `This topic's events are stored on the broker at ${topic.broker}.`;
+  if (view.found) return 'No matching events.';
   return topic.end ? 'Retention has deleted these events.' : 'This topic has no events yet.';
 }
 
@@ -367,7 +367,7 @@ function eventsView(topic) {
     'section',
     h(
       'div.title',
-      h('h2', view.found ? 'Found events' : isLive ? 'Latest events' : 'Events'),
+      h('h2', view.found ? 'Search results' : isLive ? 'Latest events' : 'Events'),
       h(
         'div.actions',
         h(
@@ -439,7 +439,7 @@ function eventsView(topic) {
     view.found && view.found.searched_to > topic.start
       ? h(
           'div.actions',
-          h('span.soft', `Events from offset ${number(view.found.searched_to)} on were searched.`),
+          h('span.soft', `Searched back to offset ${number(view.found.searched_to)}.`),
           h(
             'button.button',
             { disabled: view.isSearching, onclick: () => search(topic, view.found.searched_to) },

@@ -128,12 +128,12 @@ function describe({
       ? h(
           'a',
           { href: eventLink(running) },
-          `handles ${position(running.topic, running)} for ${duration(running.running_ms)}`,
+          `handling ${position(running.topic, running)} for ${duration(running.running_ms)}`,
         )
       : childState === 'running'
         ? `${name.startsWith('worker') ? 'idle, ' : ''}up for ${age(sinceMs)}`
         : '',
-    blocked > 1000 ? h('span.warn', ` blocks its thread for ${age(blocked)}`) : null,
+    blocked > 1000 ? h('span.warn', ` blocking its thread for ${age(blocked)}`) : null,
     restarts ? `, ${count(restarts, 'restart')}` : null,
     reason ? `, last: ${reason}` : null,
   ];

@@ -49,7 +49,7 @@ function typeView(topic, { type, consumers, schemas }) {
       ),
       h(
         'span.soft',
-        owners.length ? `checked by the schema of ${owners.join(', ')}` : 'not checked',
+        owners.length ? `validated against the schema from ${owners.join(', ')}` : 'not validated',
       ),
       key ? h('span.soft', 'key ', h('span.code', key)) : null,
     ),
@@ -58,7 +58,7 @@ function typeView(topic, { type, consumers, schemas }) {
       : [
           h(
             'p.soft',
-            'It has no schema. The libraries register the schemas of their event types (in Rust, derive JsonSchema). To register one yourself:',
+            'This type has no schema. The libraries register schemas for their event types (in Rust, derive JsonSchema). To register one yourself:',
           ),
           h('code.command', command(`tidings schema put ${topic.name} ${quote(type)} FILE`)),
         ],

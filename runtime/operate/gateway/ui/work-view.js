@@ -23,13 +23,13 @@ import { canOperate, colour, get, isDown, topicNamed, update } from './store.js'
 
 /** The parts of the work, in the order of the list. */
 const PARTS = {
-  running: { name: 'Running', states: ['running'], none: 'No event is running.' },
-  waiting: { name: 'Waiting', states: ['waiting'], none: 'No event is waiting.' },
-  failed: { name: 'Failed', states: ['retrying', 'dead'], none: 'No event has failed.' },
+  running: { name: 'Running', states: ['running'], none: 'No running events.' },
+  waiting: { name: 'Waiting', states: ['waiting'], none: 'No waiting events.' },
+  failed: { name: 'Failed', states: ['retrying', 'dead'], none: 'No failed events.' },
   done: {
     name: 'Finished',
     states: ['done', 'cancelled'],
-    none: 'The leader remembers no finished event.',
+    none: 'The leader has no record of finished events.',
   },
 };
 /** A handled event is not called done, because the process that it started may still be open. */
@@ -70,7 +70,7 @@ export function workView(service) {
     view.counts = { running: total('running'), waiting: total('waiting'), failed: total('failed') };
   }
   const shown = part ? items : overviewOf(items);
-  const none = PARTS[part]?.none ?? 'No event is running or waiting, and none has ended recently.';
+  const none = PARTS[part]?.none ?? 'No running, waiting or recently finished events.';
   return h(
     'section.work',
     { key: 'work' },
@@ -86,7 +86,7 @@ export function workView(service) {
     service.main.runs
       ? h(
           'p.soft.intro',
-          'These are single events. A run stays open after its start event is handled.',
+          'These are individual events. A run stays open after its start event is handled.',
         )
       : null,
     error ? h('p.notice.bad', `The work could not be read: ${error.detail}`) : null,
@@ -226,14 +226,14 @@ function detailsOf({
 }) {
   const line = (text, tone) => h('div.cut', { class: tone, title: text }, text);
   const recorded = nSteps ? `${count(nSteps, 'step')} recorded` : '';
-  const last = steps?.length && state !== 'done' ? `, the last is ${steps.at(-1).name}` : '';
+  const last = steps?.length && state !== 'done' ? `, most recently ${steps.at(-1).name}` : '';
   const failing = state === 'done' ? null : steps?.findLast((it) => it.state === 'retrying');
-  const current = step ? `in step ${step}` : failing && `step ${failing.name} has failed`;
+  const current = step ? `in step ${step}` : failing && `step ${failing.name} failed`;
   const stepText = current ? [current, recorded].filter(Boolean).join(' · ') : recorded + last;
   return [
     progress ? progressView(progress) : null,
     error ? line(error, state === 'dead' ? 'code bad' : 'code warn') : null,
-    wait ? line(`waits for ${wait.text}`, '') : null,
+    wait ? line(`waiting for ${wait.text}`, '') : null,
     stepText ? line(printable(stepText), 'soft') : null,
   ]
     .filter(Boolean)

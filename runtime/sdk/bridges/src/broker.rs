@@ -71,7 +71,7 @@ impl Bridge {
         let is_unordered = reads
             && !config.create
             && BrokerProperties::of(config.connection.scheme()).is_some_and(|it| !it.order);
-        let note = "RabbitMQ gives messages to several nodes at once, in any order, unless the queue was \
+        let note = "RabbitMQ delivers messages to several nodes at once, in any order, unless the queue was \
                     declared with x-single-active-consumer";
         let status = BridgeStatus::new(BridgeInfo {
             name: name.clone(),

@@ -51,7 +51,7 @@ fn add_services<B: CellBroker, R: Reader>(
     let CellConfig { number, founders, partitions, .. } = &config;
     let cell = config.cell().ok_or_else(|| {
         invalid(format!(
-            "there can be no cell {number} with {founders} founders and {partitions} partitions"
+            "cell {number} cannot exist with {founders} founders and {partitions} partitions"
         ))
     })?;
     let settings = options.cell.insert(CellSettings { cell, topics: [].into() });

@@ -34,7 +34,7 @@ pub(crate) fn with_deadline<'a, T>(
     request: impl Future<Output = Result<T, BrokerError>> + Send + 'a,
 ) -> BoxFuture<'a, Result<T, BrokerFailure>> {
     Box::pin(async move {
-        let late = |_| BrokerFailure(format!("the broker has not answered within {DEADLINE:?}"));
+        let late = |_| BrokerFailure(format!("the broker did not answer within {DEADLINE:?}"));
         Ok(timeout(DEADLINE, request).await.map_err(late)??)
     })
 }

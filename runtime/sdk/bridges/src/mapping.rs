@@ -278,7 +278,7 @@ fn find_text(
     match found.text().filter(|text| !text.is_empty()) {
         Some(text) => Ok(Some(text)),
         None => Err(format!(
-            "{setting} is {location}, where the message has neither a text nor a number"
+            "{setting} is {location}, where the message has neither a string nor a number"
         )),
     }
 }

@@ -388,7 +388,7 @@ impl NatsReader {
         if n_missed > 0 {
             self.n_missed += n_missed;
             let warning = format!(
-                "The stream {} has deleted {} messages before the bridge could read them, the last one at \
+                "The stream {} deleted {} messages before the bridge could read them, the last one at \
                  sequence {}. See its max_age, max_msgs and max_bytes.",
                 self.stream.cached_info().config.name,
                 self.n_missed,

@@ -291,7 +291,7 @@ impl Reader for RabbitReader {
     }
 
     async fn read(&mut self) -> Result<Vec<(Message, u64)>, BrokerError> {
-        let ended = || BrokerError::Unreachable("the broker has ended the subscription".to_owned());
+        let ended = || BrokerError::Unreachable("the broker ended the subscription".to_owned());
         // All messages that were returned with an unreadable one are stored. Only a new consumer gets another limit.
         if let Some(small_batches) = self.small_batches.as_ref().filter(|_| self.has_read_new) {
             small_batches.store(false, Ordering::Relaxed);

@@ -208,7 +208,7 @@ impl SourceOffsets {
         let n_missed = deleted.end.saturating_sub(from + n_arrived as u64);
         if n_missed > 0 && !has_gaps {
             self.losses.push(format!(
-                "The broker has deleted up to {n_missed} messages of {} before the bridge could read them, below \
+                "The broker deleted up to {n_missed} messages of {} before the bridge could read them, below \
                  position {partition}:{}. Give it a longer retention.",
                 self.remote, deleted.end,
             ));

@@ -101,7 +101,7 @@ impl Draft {
                  equal values in order, or write `unordered`",
             )),
             (Some(key), Some(_)) => {
-                problems.push(Error::new(key.span, "`key` and `unordered` exclude each other"));
+                problems.push(Error::new(key.span, "`key` and `unordered` are mutually exclusive"));
             }
             (Some(key), None) => {
                 problems.extend(key.paths.iter().filter_map(|path| check_key(path, input).err()));

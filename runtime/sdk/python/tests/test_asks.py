@@ -106,7 +106,10 @@ async def test_an_ask_keeps_its_place_among_the_emitted_events_and_needs_its_han
     ]
     empty = await run.handle(Job(action="empty"))
     assert empty["asks"] == [common | {"type": "reserve.v1", "requests": []}]
-    for action, error in [("unnamed", "needs `request_type=`"), ("mixed", "no answers to quote")]:
+    for action, error in [
+        ("unnamed", "needs `request_type=`"),
+        ("mixed", "does not accept answers to quote"),
+    ]:
         outcome = await run.handle(Job(action=action))
         assert outcome["outcome"] == "unstorable" and error in outcome["error"]
 

@@ -110,7 +110,7 @@ def test_an_event_needs_a_key_that_exists() -> None:
         class Keyless(tidings.Event, topic="jobs", type="keyless.v1"):
             pass
 
-    with pytest.raises(PlanError, match="'idd' is no field of Misspelled"):
+    with pytest.raises(PlanError, match="'idd' is not a field of Misspelled"):
 
         class Misspelled(tidings.Event, topic="jobs", type="misspelled.v1", key="idd"):
             id: str
@@ -128,7 +128,7 @@ async def test_mistakes_in_a_service_are_named_before_it_starts() -> None:
         service.on(lambda job: None)
     with pytest.raises(PlanError, match=r"react must take \(event, cx\)"):
         service.on(react)
-    with pytest.raises(PlanError, match="needs `state=` to have timers"):
+    with pytest.raises(PlanError, match="needs `state=` to use timers"):
         service.timer("grace")(work)
     with pytest.raises(PlanError, match="city: Field required"):
         Service("addresses", state=Address)

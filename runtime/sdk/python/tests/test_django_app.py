@@ -99,7 +99,7 @@ def test_the_checks_name_the_mistakes_in_the_setting() -> None:
     ("line", "overrides", "expected"),
     [
         ("check", "TIDINGS = {'IMPORTS': ['a.b']}", "No module named 'a'"),
-        ("check", "TIDINGS = {'IMPORTS': ['twin']}", "two services have the name ledger"),
+        ("check", "TIDINGS = {'IMPORTS': ['twin']}", "two services are named ledger"),
         ("check", "TIDINGS = {'IMPORTS': ['astray']}", "'missing', which is not in DATABASES"),
         ("check", "TIDINGS = {'IMPORTS': ['astray']}", "astray has no handler"),
         ("check --fail-level WARNING", "DATABASE_ROUTERS = ['router.Router']", "a router forbids"),

@@ -169,6 +169,6 @@ async def test_a_retry_ends_when_the_cluster_may_have_forgotten_its_id(
 
         monkeypatch.setattr(client._transport.nodes, "leave", leave_much_later)
         monkeypatch.setattr("tidings._transport.monotonic", lambda: time.monotonic() + outage)
-        with pytest.raises(tidings.Unavailable, match="remembers ids only for 600") as raised:
+        with pytest.raises(tidings.Unavailable, match="remembers IDs only for 600") as raised:
             await client.publish(tidings.RawEvent("jobs", "other.v1", {}), id="a")
     assert (raised.value.is_outcome_unknown, raised.value.event_ids) == (True, ["a"])

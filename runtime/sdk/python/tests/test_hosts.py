@@ -237,7 +237,7 @@ def test_run_leaves_the_logging_as_it_was(monkeypatch: pytest.MonkeyPatch) -> No
 async def test_a_service_refuses_the_threads_of_gevent() -> None:
     async with python("-c", UNDER_GEVENT) as program:
         output, _ = await program.communicate()
-    assert b"run services in a process of their own" in output
+    assert b"run services in a separate process" in output
 
 
 async def test_clients_need_no_thread_and_no_lasting_event_loop(tidings_node: StartNode) -> None:

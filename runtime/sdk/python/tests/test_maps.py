@@ -82,7 +82,7 @@ def test_the_fields_of_a_key_are_joined_and_reach_the_schema() -> None:
     assert tidings.join_key(True, Size.LARGE) == "true/xl"
     assert tidings.split_key(key) == ["a/b%2F", "2026"]
     assert schema_of(Invoiced, "serialization")["x-key"] == ["/seller", "/year"]
-    with pytest.raises(tidings.PlanError, match="'yaer' is no field"):
+    with pytest.raises(tidings.PlanError, match="'yaer' is not a field"):
 
         class Misspelled(Invoiced, topic="invoices", type="other.v1", key=("seller", "yaer")):
             pass

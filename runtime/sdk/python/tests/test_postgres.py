@@ -366,7 +366,7 @@ async def test_only_a_transaction_that_the_handler_has_left_intact_is_acknowledg
                 raise tidings.Skip
 
     errors = {
-        "caught": "has caught an SQL error",
+        "caught": "handler caught an SQL error",
         "commit": "must not commit",
         "rollback": "has ended",
         "sql commit": "has ended",
@@ -579,7 +579,9 @@ async def test_within_publishes_at_the_commit_and_needs_a_transaction_but_no_nod
                     with pytest.raises(ValueError, match="exceed 1048576 bytes"):
                         await finish(client.publish(Done(text="x" * 2**20), within=db))
                 for wrong in (source, None):
-                    with pytest.raises(tidings.TransactionError, match="session or a connection"):
+                    with pytest.raises(
+                        tidings.TransactionError, match="Django session or connection"
+                    ):
                         await finish(client.publish(Done(), within=wrong))
     assert await node.published(Done) == [Done(text=f"{service}\0%s:x") for service in sources]
     with pytest.raises(tidings.Refused, match="text"):
@@ -677,7 +679,7 @@ async def test_a_service_that_cannot_commit_once_is_refused(sources: Sources) ->
         tidings.Service("a", database=database, broadcast=True)
     with pytest.raises(tidings.PlanError, match="write `def note_and_emit`"):
         tidings.Service("a", database=database).on(note_and_emit)
-    with pytest.raises(tidings.PlanError, match="takes a pool"):
+    with pytest.raises(tidings.PlanError, match="takes a psycopg pool"):
         tidings.Postgres("postgres://localhost")  # type: ignore[arg-type]
 
 

@@ -1,4 +1,4 @@
-"""Whole programs, most of which are the code of docs/start/python.md."""
+"""Whole programs, most of which are the code of the Python tutorials in docs/start."""
 
 import asyncio
 import re

@@ -163,7 +163,7 @@ async def test_an_idle_socket_answers_a_ping() -> None:
 
 async def test_a_request_that_would_end_the_socket_is_not_sent() -> None:
     async with fake_node(store) as node, tidings.AsyncClient(server=node.url) as client:
-        with pytest.raises(tidings.Refused, match="may take 16384"):
+        with pytest.raises(tidings.Refused, match="the limit is 16384"):
             await client.state("worker", "k" * 20_000)
         assert node.calls == []
 

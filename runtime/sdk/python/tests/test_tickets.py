@@ -152,7 +152,7 @@ async def test_a_forgotten_ticket_is_a_dead_letter(tidings_node: StartNode) -> N
 
     node = await tidings_node(carts, batches)
     for service in (carts, batches):
-        with pytest.raises(tidings.DeadLettered, match="has taken a ticket"):
+        with pytest.raises(tidings.DeadLettered, match="handler took a ticket"):
             await node.ask(service, Checkout(cart="a"))
 
 

@@ -36,9 +36,9 @@ pub struct Framed<'a> {
 /// A record has no schema id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotFramed {
-    #[error("the record has no schema id, neither as a prefix nor in a header")]
+    #[error("the record has no schema ID in its prefix or in a header")]
     Missing,
-    #[error("the header for the schema id has neither a GUID nor a number")]
+    #[error("the schema ID header contains neither a GUID nor a number")]
     InvalidHeader,
 }
 

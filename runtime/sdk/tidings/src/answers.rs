@@ -1,6 +1,7 @@
 //! The answers to an [ask](crate::cx::StateCx::ask), which return to the asking key as one event.
 //!
-//! The event has no requests and no replies. A handler reads them from the store, so an ask can have thousands.
+//! The event itself contains neither requests nor replies. A handler reads them from the store, so an ask can have
+//! thousands.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -19,8 +20,8 @@ use crate::event::{Event, EventType, decode_as};
 use crate::failure::{Failure, Handled};
 use crate::publish::Request;
 
-/// The event that ends an ask: all its requests are answered, or its time is over. `T` is the type of the requests,
-/// or a tuple of up to eight types.
+/// The event that completes an ask: either all its requests were answered, or it timed out. `T` is the request type, or
+/// a tuple of up to eight request types.
 ///
 /// ```
 /// # use tidings::prelude::*;
@@ -47,20 +48,20 @@ use crate::publish::Request;
 /// # fn plan(plan: Plan<Orders>) -> Plan<Orders> { plan.on(Orders::reserved) }
 /// ```
 ///
-/// One handler must take all types of an ask, and each type can have one such handler in a service.
-/// It is an ordinary event of its key in the topic `tidings.timers.SERVICE`. By default it is retried for a day, and then
-/// pauses its key. A [reaction](crate::plan::Plan::on_dead_letter) can read the answers too.
+/// One handler must take all types of an ask, and each type can have one such handler in a service. It is an ordinary
+/// event for its key in the topic `tidings.timers.SERVICE`. By default it is retried for a day, and then pauses its
+/// key. A [reaction](crate::plan::Plan::on_dead_letter) can read the answers too.
 ///
-/// An answer that comes after the timeout is delivered once more to this handler, in an event that [is late](Self::is_late).
+/// An answer that arrives after the timeout triggers this handler again, in an event that [is late](Self::is_late).
 ///
 /// # Errors of the reads
 /// These errors end the call, even if the handler ignores them:
-/// - The store cannot be read. The event is retried without using an attempt.
-/// - The ask has a request whose type `T` lacks, because another release has asked. The attempt fails.
-/// - The ask no longer exists, a request does not fit its type, or the handler reads a type that `T` lacks. The event
-///   becomes a dead letter, or [pauses its key](crate::handler::HandlerExt::on_max_attempts).
+/// - The store cannot be read. The event is retried without using up an attempt.
+/// - The ask has a request whose type is not in `T`, because another release sent it. The attempt fails.
+/// - The ask no longer exists, a request does not fit its type, or the handler reads a type that is not in `T`. The
+///   event becomes a dead letter, or [pauses its key](crate::handler::HandlerExt::on_max_attempts).
 ///
-/// A context that does not fit its type has the last effect only if the handler returns the error.
+/// A context that does not match its type has the last of these effects only if the handler returns the error.
 pub struct Answers<T> {
     ended: EndedAsk,
     /// The worker sets it before a handler gets the value.
@@ -90,7 +91,7 @@ impl Reader {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Answer<R: Request> {
-    /// The place of the request in its ask, from 0.
+    /// The request's zero-based index in its ask.
     pub index: usize,
     /// The service that was asked.
     pub service: String,
@@ -104,19 +105,19 @@ pub struct Answer<R: Request> {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum NoAnswer {
-    /// The handler has skipped the request or only watches it, or the service has no handler for its type.
+    /// The handler skipped the request or only observes it, or the service has no handler for its type.
     #[error("the request was settled without a reply")]
     NoReply,
-    /// The request has become a dead letter, with this last error of its handler.
+    /// The request was dead-lettered. Contains the handler's last error.
     #[error("the request has become a dead letter: {0}")]
     DeadLetter(String),
     /// The workflow run that the request started or signalled failed with this error.
     #[error("the request failed: {0}")]
     Failed(String),
-    /// The time of the ask was over first. The request will still be handled, and its answer follows as a late one.
+    /// The ask timed out first. The request will still be handled, and its answer will arrive as a late answer.
     #[error("the request was not answered in time")]
     Timeout,
-    /// The handler has taken a ticket, and nobody has answered it before its deadline.
+    /// The handler took a ticket, and nobody answered it before its deadline.
     #[error("the ticket of the request has expired")]
     Expired,
     /// The request, or the workflow run that it started, was cancelled.
@@ -125,7 +126,7 @@ pub enum NoAnswer {
     /// No answer will come, for example because the service has left the topic.
     #[error("the answer to the request is unavailable")]
     Unavailable,
-    /// The handler has succeeded, but its reply is no [`Event::Reply`] of the request.
+    /// The handler succeeded, but its reply is not a valid [`Event::Reply`] for the request.
     #[error("the reply does not fit the reply type of the request")]
     Undecodable,
 }
@@ -139,18 +140,18 @@ impl<T> Answers<T> {
         self.reader = Some(reader);
     }
 
-    /// The key that has asked.
+    /// The key that asked.
     pub fn key(&self) -> &str {
         &self.ended.key
     }
 
-    /// The id of the ask, as `tidings state get` shows it. Its late answers have the same id.
+    /// The ID of the ask, as `tidings state get` shows it. Its late answers have the same ID.
     pub const fn ask_id(&self) -> u64 {
         self.ended.ask
     }
 
-    /// Whether it has only answers that came after the timeout. An earlier event had these requests with
-    /// [`NoAnswer::Timeout`], so the handler may have to undo what they have done.
+    /// Whether this event contains only answers that arrived after the timeout. An earlier event reported these
+    /// requests as [`NoAnswer::Timeout`], so the handler may need to compensate for them.
     pub const fn is_late(&self) -> bool {
         self.ended.late.is_some()
     }
@@ -165,8 +166,8 @@ impl<T> Answers<T> {
         self.len() == 0
     }
 
-    /// The value that the asker has [attached](crate::cx::Ask::with_context). Late answers have it too. Without a
-    /// context, an `Option` is `None`.
+    /// The value that the asker [attached](crate::cx::Ask::with_context). Late answers have it too. Without a context,
+    /// an `Option` is `None`.
     ///
     /// # Errors
     /// See [`Answers`].
@@ -182,8 +183,8 @@ impl<T> Answers<T> {
         })
     }
 
-    /// The answers to the requests of the type `R`, in the order of the requests. Late answers have the order of
-    /// their arrival. A request whose key was erased is left out.
+    /// The answers to requests of type `R`, in request order. Late answers are in arrival order. A request whose key
+    /// was erased is omitted.
     ///
     /// # Errors
     /// See [`Answers`].
@@ -196,7 +197,7 @@ impl<T> Answers<T> {
         Ok(answers)
     }
 
-    /// As [`of`](Self::of), in pages of up to 1,000 answers or about 256 KiB.
+    /// Like [`of`](Self::of), in pages of up to 1,000 answers or about 256 KiB.
     pub const fn pages_of<R: Request>(&self) -> Pages<'_, T, R> {
         Pages { answers: self, next: Some(0), request: PhantomData }
     }
@@ -250,7 +251,7 @@ pub(crate) async fn read_page(
 }
 
 impl<T: Requests> Answers<T> {
-    /// Whether each request has got a reply in time. It is false after any [`NoAnswer`], if an asked key was erased, and
+    /// Whether every request got a reply in time. It is false after any [`NoAnswer`], if an asked key was erased, and
     /// for [late](Self::is_late) answers.
     ///
     /// # Errors
@@ -286,7 +287,7 @@ impl<R: Request> Answers<R> {
         self.of().await
     }
 
-    /// As [`all`](Self::all), in pages of up to 1,000 answers or about 256 KiB.
+    /// Like [`all`](Self::all), in pages of up to 1,000 answers or about 256 KiB.
     pub const fn pages(&self) -> Pages<'_, R, R> {
         self.pages_of()
     }
@@ -309,7 +310,7 @@ pub struct Pages<'a, T, R> {
 }
 
 impl<T, R: Request> Pages<'_, T, R> {
-    /// The next answers, of which there is at least one; `None` after the last answer.
+    /// Returns the next page, which is never empty, or `None` after the last answer.
     ///
     /// # Errors
     /// See [`Answers`].

@@ -25,9 +25,9 @@ use crate::returned::LazyReply;
 
 /// Several events of one type, in order. Use it for sinks that commit once per batch.
 ///
-/// It has up to 64 events, unless [`Plan::batch`](crate::plan::Plan::batch) sets another size. If the
-/// handler fails the whole batch, each event is retried alone. `retry_in` then applies to each event;
-/// `fatal` and `skip` apply only to a batch of one, and otherwise count as a failed attempt.
+/// It holds up to 64 events, unless [`Plan::batch`](crate::plan::Plan::batch) sets another size. If the handler fails
+/// the whole batch, each event is retried alone. `retry_in` then applies to each event; `fatal` and `skip` apply only
+/// to a batch of one, and otherwise count as a failed attempt.
 ///
 /// If the events are [requests](crate::publish::Request), the handler returns `Handled<Vec<T>>` with their replies or
 /// tickets in the order of the events. It may leave out all the events that it has [failed](BatchCx::fail).
@@ -142,7 +142,7 @@ impl<E> Deref for Item<E> {
     }
 }
 
-/// Context of one handler call with a batch: results of single events, `emit` and the publisher.
+/// The context for a batch handler call: per-event results, `emit` and the publisher.
 #[derive(Debug)]
 pub struct BatchCx {
     pub(crate) context: Arc<ServiceContext>,
@@ -178,14 +178,14 @@ impl BatchCx {
         self.context.blocking_calls.clone().run(call)
     }
 
-    /// Tells operators that `done` of `total` units of this call's work are done. They see it at each event of the
-    /// batch. See [`Cx::progress`](crate::cx::Cx::progress).
+    /// Reports progress to operators: `done` out of `total` units of work. It is shown on every event in the batch. See
+    /// [`Cx::progress`](crate::cx::Cx::progress).
     pub fn progress(&self, done: u64, total: u64) {
         self.reporter.set_progress(done, total);
     }
 
-    /// The current time, as the nodes agree on it even if the clock of one is wrong. In a `TestNode` it
-    /// is virtual, like the times of its events.
+    /// The current cluster time, which the nodes agree on even if one clock is wrong. In a `TestNode` it is virtual, as
+    /// are event timestamps.
     pub fn now(&self) -> SystemTime {
         self.context.now()
     }
@@ -236,7 +236,7 @@ impl BatchCx {
         Ticket::new(emitted.ticket(groups, within, metadata, &context))
     }
 
-    /// Answers the request of a ticket if, and only if, the event `idx` succeeds. See
+    /// Answers a ticket's request if, and only if, the event `idx` succeeds. See
     /// [`Cx::reply_to`](crate::cx::Cx::reply_to).
     ///
     /// # Panics
@@ -275,7 +275,7 @@ impl BatchCx {
         ChildActor::for_attempt(&self.context.actors, attempts.max().unwrap_or(1))
     }
 
-    /// Publishes events at once, whatever the result of the handler.
+    /// Returns the publisher, which publishes immediately, whether or not the handler succeeds.
     pub fn publisher(&self) -> &Publisher {
         self.context.publisher()
     }
@@ -285,7 +285,7 @@ impl BatchCx {
         self.context.data_dir()
     }
 
-    /// Group of the service. For a broadcast service, it ends in the node's name.
+    /// The service's name. For a broadcast service, it ends in the node's name.
     pub fn service(&self) -> &str {
         self.context.service()
     }

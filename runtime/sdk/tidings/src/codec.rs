@@ -1,4 +1,4 @@
-//! The encoding of event content: JSON ([RFC 8259](https://www.rfc-editor.org/rfc/rfc8259)).
+//! Payload encoding: JSON ([RFC 8259](https://www.rfc-editor.org/rfc/rfc8259)).
 //!
 //! `tidings tail`, `curl` and services in other languages can read it, and types can gain fields.
 //! For another format, implement [`Event`](crate::event::Event) manually.
@@ -19,21 +19,21 @@ use crate::codec::tree::{Tree, is_reordering};
 /// The first capacity of a buffer for JSON of an unknown size.
 const USUAL_JSON_BYTES: usize = 128;
 
-/// An event's content cannot be encoded.
+/// An event's payload cannot be encoded.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("content cannot be encoded: {reason}")]
 #[non_exhaustive]
 pub struct EncodeError {
-    /// Error text of the codec.
+    /// The codec's error message.
     pub reason: String,
 }
 
-/// Bytes cannot be decoded as the content of an event type.
+/// Bytes cannot be decoded as the payload of an event type.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("content cannot be decoded: {reason}")]
 #[non_exhaustive]
 pub struct DecodeError {
-    /// Error text of the codec.
+    /// The codec's error message.
     pub reason: String,
 }
 
@@ -55,7 +55,7 @@ impl DecodeError {
     }
 }
 
-/// Encodes content as JSON.
+/// Encodes payloads as JSON.
 #[derive(Clone, Copy, Debug)]
 pub struct Json;
 
@@ -63,7 +63,7 @@ impl Json {
     /// Appends the encoded value to `target`. Integers of any size and finite floats are exact.
     ///
     /// # Errors
-    /// An [`EncodeError`] if `Serialize` fails, or if JSON cannot carry the value:
+    /// An [`EncodeError`] if `Serialize` fails, or if JSON cannot represent the value:
     /// - a float that is NaN or infinite,
     /// - more than 127 levels of nested sequences, maps, structs and variants,
     /// - a map whose keys are not strings, numbers or booleans,
@@ -90,7 +90,7 @@ impl Json {
     /// Decodes a value.
     ///
     /// # Errors
-    /// A [`DecodeError`] if the bytes are not JSON of this type. It names the field, such as `lines[2].cents`.
+    /// A [`DecodeError`] if the bytes are not valid JSON for this type. It names the field, such as `lines[2].cents`.
     pub fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, DecodeError> {
         // One check of the whole text is faster than the check of each name and string in it.
         if let Ok(text) = str::from_utf8(payload)

@@ -1,4 +1,4 @@
-//! The settings of a node, for a program that sets some of them in its code.
+//! Node settings, for a program that sets some of them in code.
 //!
 //! ```no_run
 //! # fn main() -> tidings::Result<()> {

@@ -23,7 +23,7 @@ use crate::step_probe::StepProbe;
 /// Subdirectory of the node's data directory for data that services derive from events.
 pub(crate) const SERVICES_DIR: &str = "services";
 
-/// The process a service runs in: group, node, data directory, publisher.
+/// The process a service runs in: service name, node, data directory, publisher.
 #[derive(Clone, Debug)]
 pub struct ServiceContext {
     pub(crate) group: GroupName,
@@ -99,7 +99,7 @@ impl ServiceContext {
         &self.propagated
     }
 
-    /// Group of the service. For a broadcast service, it ends in the node's name.
+    /// The service's name. For a broadcast service, it ends in the node's name.
     pub fn service(&self) -> &str {
         self.group.as_str()
     }
@@ -114,7 +114,7 @@ impl ServiceContext {
         &self.data_dir
     }
 
-    /// Publishes events at once, whatever the result of a handler.
+    /// Returns the publisher, which publishes immediately, whether or not a handler succeeds.
     pub const fn publisher(&self) -> &Publisher {
         &self.publisher
     }
@@ -125,8 +125,8 @@ impl ServiceContext {
         ChildActor::for_task(&self.actors)
     }
 
-    /// The current time, as the nodes agree on it even if the clock of one is wrong. In a `TestNode` it
-    /// is virtual, like the times of its events.
+    /// The current cluster time, which the nodes agree on even if one clock is wrong. In a `TestNode` it is virtual, as
+    /// are event timestamps.
     pub fn now(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_millis(self.publisher.wall_ms())
     }

@@ -1,7 +1,7 @@
-//! The contexts of a handler call: [`Cx`], and its extensions for keyed state and for a database.
+//! Handler contexts: [`Cx`], and its extensions for keyed state and databases.
 //!
-//! A handler names the context that it needs, and the compiler checks that its service can give it. Each extension
-//! dereferences to `Cx`, so a helper function that takes `&mut Cx` serves all of them.
+//! A handler declares the context that it needs, and the compiler checks that its service can provide it. Each
+//! extension dereferences to `Cx`, so a helper function that takes `&mut Cx` works with all of them.
 
 mod asks;
 mod cancel;
@@ -84,8 +84,8 @@ pub struct Cx {
 }
 
 impl Cx {
-    /// The current time, as the nodes agree on it even if the clock of one is wrong. In a `TestNode` it
-    /// is virtual, like the times of its events.
+    /// The current cluster time, which the nodes agree on even if one clock is wrong. In a `TestNode` it is virtual, as
+    /// are event timestamps.
     pub fn now(&self) -> SystemTime {
         self.context.now()
     }
@@ -93,16 +93,15 @@ impl Cx {
     /// Publishes an event if, and only if, this handler call succeeds. It is committed together
     /// with the ack, or with the transaction if the service has a database.
     ///
-    /// Unless the event [has an id](Event::with_id), its id derives from the handled event. So it is the same when
-    /// that event is handled again after a restore or a seek.
+    /// Unless the event [has an ID](Event::with_id), its ID is derived from the handled event, so it stays the same
+    /// when that event is handled again after a restore or a seek.
     ///
-    /// The event inherits the headers `traceparent`, `tracestate`, `correlationid` and the headers that
-    /// the plan [propagates](crate::plan::Plan::propagate), unless it
-    /// [has them itself](Event::with_header). With the key of the handled event, it also inherits the headers
-    /// that say which bytes this key has at Kafka.
+    /// The event inherits the headers `traceparent`, `tracestate`, `correlationid` and the headers that the plan
+    /// [propagates](crate::plan::Plan::propagate), unless it [sets them itself](Event::with_header). If it has the same
+    /// key as the handled event, it also inherits the headers that record the key's bytes in Kafka.
     ///
     /// The handled event becomes a dead letter, or [pauses its key](crate::handler::HandlerExt::on_max_attempts), in these cases:
-    /// - The events of one call exceed 1 MiB together, or the headers of one event exceed 16 KiB.
+    /// - The call's events exceed 1 MiB in total, or one event's headers exceed 16 KiB.
     /// - The event cannot be encoded, for example because a float in it is NaN.
     /// - The event sets the header `causationid`, `causationrounds` or `source`.
     pub fn emit<E: Event>(&mut self, event: E) {
@@ -167,7 +166,7 @@ impl Cx {
         ChildActor::for_attempt(&self.context.actors, self.attempt())
     }
 
-    /// The publisher, for events that are published immediately, whatever the result of this handler call.
+    /// Returns the publisher. Unlike `emit`, it publishes immediately, whether or not this handler call succeeds.
     pub fn publisher(&self) -> &Publisher {
         self.context.publisher()
     }
@@ -177,7 +176,7 @@ impl Cx {
         self.context.data_dir()
     }
 
-    /// Group of the service. For a broadcast service, it ends in the node's name.
+    /// The service's name. For a broadcast service, it ends in the node's name.
     pub fn service(&self) -> &str {
         self.context.service()
     }
@@ -191,8 +190,8 @@ impl Deref for Cx {
     }
 }
 
-/// Context of a handler that takes [the state of its key](crate::state::Stateful): a [`Cx`] that also has the maps of
-/// the key, sets timers and deletes the state.
+/// The context for a handler that takes [its key's state](crate::state::Stateful): a [`Cx`] that can also open the
+/// key's maps, set timers and delete the state.
 #[derive(Debug)]
 pub struct StateCx {
     pub(crate) cx: Cx,
@@ -201,8 +200,8 @@ pub struct StateCx {
 }
 
 impl StateCx {
-    /// Opens a map of this key, without reading anything. The result does not borrow the context, so a handler can
-    /// hold several maps and emit meanwhile. It serves only this handler call.
+    /// Opens one of this key's maps, without reading anything. The handle does not borrow the context, so a handler can
+    /// hold several maps and still emit. It is valid only during this handler call.
     pub fn map<K, V>(&self, map: Map<K, V>) -> MapHandle<K, V> {
         MapHandle { map, raw: self.raw_map(map.name) }
     }
@@ -216,11 +215,11 @@ impl StateCx {
         }
     }
 
-    /// Sets a timer of this key, if this handler call succeeds.
-    /// After `delay`, the service's handler for [`Timer`](crate::state::Timer) gets it with the key's state.
+    /// Sets a timer for this key, if this handler call succeeds. After `delay`, the service's handler for
+    /// [`Timer`](crate::state::Timer) receives it with the key's state.
     ///
-    /// It replaces a timer with the same name. A timer takes effect exactly once and never early, whichever
-    /// process is killed. It can be replaced or cancelled until its handler starts, also after its time.
+    /// It replaces a timer with the same name. A timer takes effect exactly once and never early, even if a process is
+    /// killed. It can be replaced or cancelled until its handler starts, even after it is due.
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -230,7 +229,7 @@ impl StateCx {
     /// ```
     ///
     /// The handled event becomes a dead letter in these cases:
-    /// - The name does not have 1 to 128 bytes, or the key would have more than 16 timers with its expiry.
+    /// - The name is not 1 to 128 bytes long, or the key would have more than 16 timers, counting its expiry.
     /// - The name starts with `tidings.`, which is reserved for workflows.
     /// - The plan has no handler for `Timer`.
     pub fn set_timer(&mut self, name: impl Into<String>, delay: Duration) {
@@ -238,7 +237,7 @@ impl StateCx {
         self.edits.push(RowEdit::SetTimer { name, due_ms: self.due_ms(delay) });
     }
 
-    /// Cancels the timer of this key with this name, if it has one and this handler call succeeds.
+    /// Cancels this key's timer with this name, if it exists and this handler call succeeds.
     pub fn cancel_timer(&mut self, name: impl Into<String>) {
         let name = self.timer_name(name.into());
         self.edits.push(RowEdit::CancelTimer { name });
@@ -254,8 +253,8 @@ impl StateCx {
         name
     }
 
-    /// Deletes the state, the entries and the timers of this key after `delay`, if this handler call succeeds. It replaces an
-    /// earlier expiry; later changes of the state do not postpone it. No handler of yours runs for it.
+    /// Deletes this key's state, map entries and timers after `delay`, if this handler call succeeds. It replaces any
+    /// earlier expiry, and later state changes do not postpone it. No handler runs when the key expires.
     pub fn expire_in(&mut self, delay: Duration) {
         self.edits.push(RowEdit::SetExpiry { due_ms: Some(self.due_ms(delay)) });
     }
@@ -265,9 +264,9 @@ impl StateCx {
         self.edits.push(RowEdit::SetExpiry { due_ms: None });
     }
 
-    /// Deletes the state of this key, whatever the handler does with it, if this handler call succeeds. It also
-    /// removes the entries and the timers that the key has so far. The next event of the key starts from `Default`.
-    /// The key's workflow runs are not affected.
+    /// Deletes this key's state if this handler call succeeds, regardless of any changes that the handler makes to it.
+    /// It also removes the key's existing map entries and timers. The key's next event starts from `Default`. The key's
+    /// workflow runs are not affected.
     pub fn delete_state(&mut self) {
         self.edits.push(RowEdit::Delete);
         self.entries.clear_all();
@@ -305,8 +304,8 @@ impl DerefMut for StateCx {
     }
 }
 
-/// Context of a handler or a reaction in a service with a [database](crate::plan::Plan::database): a [`Cx`] that
-/// also has the transaction of the call.
+/// The context for a handler or reaction in a service with a [database](crate::plan::Plan::database): a [`Cx`] that
+/// also holds the call's transaction.
 #[cfg(feature = "postgres")]
 #[derive(Debug)]
 pub struct DbCx {
@@ -316,10 +315,10 @@ pub struct DbCx {
 
 #[cfg(feature = "postgres")]
 impl DbCx {
-    /// The connection with the transaction of this call.
+    /// The connection that holds this call's transaction.
     ///
-    /// tidings commits the transaction if the handler returns `Ok(())`, and otherwise rolls it back. A statement
-    /// `commit` fails. Any SQL error fails the attempt, even if the handler ignores it, unless the handler rolls back
+    /// tidings commits the transaction if the handler returns `Ok(())`, and otherwise rolls it back. Running `commit`
+    /// yourself fails. Any SQL error fails the attempt, even if the handler ignores it, unless the handler rolls back
     /// to a savepoint.
     ///
     /// Using it inside a [step](crate::step) fails the attempt, because the step would commit without the transaction.

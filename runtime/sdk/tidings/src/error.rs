@@ -1,4 +1,4 @@
-//! Errors of starting and running a node.
+//! Errors from starting and running a node.
 
 use std::fmt;
 use std::io;
@@ -24,30 +24,30 @@ pub enum Error {
     /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The plan of a service is invalid.
+    /// A service's plan is invalid.
     #[error(transparent)]
     Plan(#[from] PlanError),
     /// The node could not start.
     #[cfg(feature = "server")]
     #[error(transparent)]
     Start(#[from] tidings_node::lifecycle::StartError),
-    /// The program lacks the settings of an instance, and cannot be a node without the feature `server`.
+    /// The program is not configured as an instance, and cannot run as a node without the `server` feature.
     #[error(
         "this program contains no node: set TIDINGS_CONNECT and TIDINGS_CREDENTIAL to run it as an \
-         instance, as `tidings up` does, or enable the feature `server` of the crate tidings"
+         instance, as `tidings up` does, or enable the `server` feature of the tidings crate"
     )]
     NoServer,
     /// The instance could not start.
     #[error(transparent)]
     Instance(#[from] tidings_actors::instance::StartError),
-    /// The setting `credential` is invalid.
+    /// The `credential` setting is invalid.
     #[error("TIDINGS_CREDENTIAL: {0}")]
     Credential(#[source] BadSecret),
-    /// The cluster no longer accepts this instance: its credential is revoked, it was out of reach for a
-    /// minute, or the cluster was restored. Its unfinished events go to other instances.
+    /// The cluster no longer accepts this instance: its credential is revoked, it was unreachable for a minute, or the
+    /// cluster was restored. Its unfinished events go to other instances.
     #[error(transparent)]
     Refused(Refusal),
-    /// A service has failed in a way that only a new process can end.
+    /// A service failed in a way that only a new process can recover from.
     #[error(transparent)]
     Service(ServiceFailure),
     /// The HTTP address cannot be used.
@@ -57,13 +57,13 @@ pub enum Error {
     #[cfg(feature = "postgres")]
     #[error(transparent)]
     Postgres(#[from] crate::postgres::Error),
-    /// The setting `log.level` is invalid.
+    /// The `log.level` setting is invalid.
     #[error("log.level: {0}")]
     LogLevel(String),
-    /// The `OTEL_*` variables ask for spans that cannot be exported. The text has the reason.
-    #[error("cannot export spans as the OTEL_* variables say: {0}")]
+    /// The `OTEL_*` variables ask for spans that cannot be exported. The string gives the reason.
+    #[error("cannot export spans with these OTEL_* variables: {0}")]
     Tracing(String),
-    /// The socket of the setting `log.handlers` cannot be used.
+    /// The `log.handlers` socket cannot be used.
     #[error("cannot connect to log.handlers {}: {source}", socket.display())]
     Handlers {
         /// The socket.
@@ -71,7 +71,7 @@ pub enum Error {
         /// The system's error.
         source: io::Error,
     },
-    /// A bridge, an outbox or a webhook of the configuration cannot run in this program.
+    /// A configured bridge, outbox or webhook cannot run in this program.
     #[error("{table}: {reason}")]
     Bridge {
         /// Its table in the configuration, such as `webhook.crm`.
@@ -108,8 +108,7 @@ impl Error {
         false
     }
 
-    /// Whether another start can succeed: only once the reported problem is fixed. No acknowledged
-    /// event is lost.
+    /// Whether starting again can succeed: only once the reported problem is fixed. No acknowledged event is lost.
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::Config(_)

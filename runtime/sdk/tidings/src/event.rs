@@ -30,16 +30,16 @@ use crate::codec::{DecodeError, EncodeError};
 /// assert_eq!(order.key().to_string(), "ada");
 /// ```
 ///
-/// With `key = (seller, order)`, the key has [several fields](crate::key::CompositeKey). An event may take 1 MiB, and
-/// its key 1 KiB.
+/// With `key = (seller, order)`, the key has [several fields](crate::key::CompositeKey). An event can be up to 1 MiB,
+/// and its key up to 1 KiB.
 ///
-/// A derived type is stored as JSON. Publishing and emitting refuse a value that JSON cannot carry,
-/// such as NaN: see [`Json::encode`](crate::codec::Json::encode). They also refuse an event that its
-/// own type cannot decode, or decodes as another value. For example, serde writes a `u128` or a map
-/// with integer keys inside a `#[serde(tag = "…")]` enum, but cannot read it.
+/// A derived type is stored as JSON. Publishing and emitting reject a value that JSON cannot represent, such as NaN:
+/// see [`Json::encode`](crate::codec::Json::encode). They also reject an event that its own type cannot decode, or
+/// decodes as another value. For example, serde writes a `u128` or a map with integer keys inside a
+/// `#[serde(tag = "…")]` enum, but cannot read it.
 ///
-/// In a manual implementation, `decode` must read what `encode` wrote, and events whose order
-/// matters must have equal keys. An event that is no request has `type Reply = ();`.
+/// In a manual implementation, `decode` must read what `encode` wrote, and events whose order matters must have equal
+/// keys. An event that is not a request has `type Reply = ();`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an event",
     label = "this type has no topic, type name and key",
@@ -60,32 +60,31 @@ pub trait Event: Sized + Send + Sync + 'static {
     const TOPIC: &'static str;
     /// Wire name of the type, with its version: `user.signed_up.v1`.
     ///
-    /// A group that handles only `user.signed_up.v1` dead-letters `user.signed_up.v2` events. It
-    /// ignores events of types that it does not handle in any version. Such an event goes to another
-    /// process instead, or waits, if another version of the service handles its type: see
-    /// [`Plan::ignore`](crate::plan::Plan::ignore).
+    /// A service that handles only `user.signed_up.v1` dead-letters `user.signed_up.v2` events. It ignores events of
+    /// types that it does not handle in any version. Such an event goes to another process instead, or waits, if
+    /// another version of the service handles its type: see [`Plan::ignore`](crate::plan::Plan::ignore).
     const TYPE: &'static str;
-    /// The previous version, from `#[event(upgrades = Previous)]`. A handler of this type also gets the events
-    /// of that type, through [`upgrade`](Self::upgrade).
+    /// The previous version, from `#[event(upgrades = Previous)]`. A handler of this type also receives events of that
+    /// type, through [`upgrade`](Self::upgrade).
     const UPGRADES: Option<fn() -> EventType> = None;
 
     /// Ordering key. Events with equal keys are handled in the order in which they were published.
     /// An event with an empty key is unordered.
     fn key(&self) -> impl Display;
 
-    /// Appends the encoded content to `target`.
+    /// Appends the encoded payload to `target`.
     ///
     /// # Errors
-    /// An [`EncodeError`] if the content cannot be encoded. The event is then not published.
+    /// An [`EncodeError`] if the payload cannot be encoded. The event is then not published.
     fn encode(&self, target: &mut Vec<u8>) -> Result<(), EncodeError>;
 
-    /// Decodes the content.
+    /// Decodes the payload.
     ///
     /// # Errors
-    /// A [`DecodeError`] if the bytes are not content of this type. The event then becomes a dead letter.
+    /// A [`DecodeError`] if the bytes are not a valid payload for this type. The event then becomes a dead letter.
     fn decode(payload: &[u8]) -> Result<Self, DecodeError>;
 
-    /// Decodes the content of an earlier version, which has the wire name `event_type`.
+    /// Decodes the payload of an earlier version, which has the wire name `event_type`.
     ///
     /// # Errors
     /// As [`decode`](Self::decode).
@@ -93,18 +92,18 @@ pub trait Event: Sized + Send + Sync + 'static {
         Err(DecodeError::new(format_args!("{} does not upgrade {event_type}", Self::TYPE)))
     }
 
-    /// The value that a handler gets for a tombstone, which is an event without content that deletes its key at Kafka.
+    /// The value that a handler receives for a tombstone: an event without a payload, which deletes its key in Kafka.
     /// By default there is none, and tombstones are skipped. A handler of `Option<E>` gets `None`.
     fn tombstone() -> Option<Self> {
         None
     }
 
-    /// The [JSON Schema](https://json-schema.org) of the content, as text. A derived type has one if it
-    /// implements [`JsonSchema`](schemars::JsonSchema).
+    /// The [JSON Schema](https://json-schema.org) of the payload, as a string. A derived type has one if it implements
+    /// [`JsonSchema`](schemars::JsonSchema).
     ///
-    /// A service registers the schemas of the types that it handles when it starts, and the schema of a type
-    /// that it publishes with its first event. Nodes then refuse wrong events from HTTP clients and bridges.
-    /// `docs/concepts/events.md` has the rules.
+    /// A service registers the schemas of the types that it handles when it starts, and the schema of a type that it
+    /// publishes with its first event. Nodes then reject invalid events from HTTP clients and bridges.
+    /// `docs/reference/events.md` has the rules.
     fn schema() -> Option<String> {
         None
     }
@@ -120,8 +119,8 @@ pub trait Event: Sized + Send + Sync + 'static {
     /// assert_eq!(event.headers().len(), 2);
     /// ```
     ///
-    /// All headers of an event may take 16 KiB, which includes four bytes for each of them. Publishing
-    /// refuses an event with more.
+    /// An event's headers can total 16 KiB, including four bytes of overhead per header. Publishing rejects an event
+    /// that exceeds this.
     fn with_header(self, name: impl Into<String>, value: impl Into<String>) -> WithHeaders<Self> {
         let headers = self.headers().to_vec();
         WithHeaders { event: self, headers }.with_header(name, value)
@@ -133,7 +132,7 @@ pub trait Event: Sized + Send + Sync + 'static {
         &[]
     }
 
-    /// Gives the event an id of your own instead of a generated id, so that it is safe to publish it again.
+    /// Sets your own event ID instead of a generated one, which makes publishing idempotent.
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -149,24 +148,24 @@ pub trait Event: Sized + Send + Sync + 'static {
     /// # }
     /// ```
     ///
-    /// A topic stores an id once, whatever the type and the content of the second event. It remembers
-    /// the id for ten minutes, unless the cluster gets more than 10,000 ids a second. Events with different
-    /// `source` headers are never duplicates of each other. An emitted event has its group as source, and is
-    /// left out if it is a duplicate. A topic that another broker stores is not checked.
+    /// A topic deduplicates events by ID, regardless of their type and payload. It remembers an ID for ten minutes,
+    /// unless the cluster receives more than 10,000 IDs per second. Events with different `source` headers are never
+    /// duplicates of each other. An emitted event's source is its service, and it is dropped if it is a duplicate.
+    /// Topics in an external broker are not deduplicated.
     ///
-    /// An id has 1 to 255 visible ASCII characters. Publishing refuses an event with any other id.
+    /// An ID must be 1 to 255 visible ASCII characters. Publishing rejects any other ID.
     fn with_id(self, id: impl Display) -> WithId<Self> {
         WithId { event: self, id: id.to_string() }
     }
 
-    /// The id to publish the event with; `None` for a generated id. A handler reads the id of its event
+    /// The ID to publish the event with; `None` for a generated ID. A handler reads the ID of its event
     /// with [`cx.event_id`](crate::metadata::Metadata::event_id) instead.
     fn chosen_id(&self) -> Option<&str> {
         None
     }
 }
 
-/// The parts of an [`Event`] that need no value of it.
+/// The type-level parts of an [`Event`], which are available without a value.
 #[derive(Clone, Copy, Debug)]
 pub struct EventType {
     pub(crate) id: TypeId,
@@ -204,7 +203,7 @@ impl EventType {
     }
 }
 
-/// Decodes content with the wire name `event_type`, which is the type `E` or a type that `E` upgrades.
+/// Decodes a payload with the wire name `event_type`, which is the type `E` or a type that `E` upgrades.
 ///
 /// # Errors
 /// As [`Event::decode`].
@@ -265,7 +264,7 @@ pub struct WithHeaders<E> {
 }
 
 impl<E> WithHeaders<E> {
-    /// Adds another header. It replaces a header with the same name, whatever its case.
+    /// Adds another header. It replaces a header with the same name, ignoring case.
     #[must_use]
     pub fn with_header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         let name = name.into();
@@ -307,7 +306,7 @@ impl<E: Event> Event for WithHeaders<E> {
     }
 }
 
-/// An event and the id to publish it with. See [`Event::with_id`].
+/// An event and the ID to publish it with. See [`Event::with_id`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WithId<E> {
     event: E,
@@ -347,7 +346,7 @@ impl<E: Event> Event for WithId<E> {
     }
 }
 
-/// Id of a published event: the text from [`Event::with_id`], or else a UUID of version 7
+/// ID of a published event: the string from [`Event::with_id`], or else a version 7 UUID
 /// ([RFC 9562](https://www.rfc-editor.org/rfc/rfc9562)) as 36 characters.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EventId(IdText);
@@ -372,7 +371,7 @@ impl EventId {
         DuplicateCheck::of_id(matches!(self.0, IdText::Chosen(_)))
     }
 
-    /// The id as text.
+    /// The ID as a string.
     pub fn as_str(&self) -> &str {
         match &self.0 {
             IdText::Generated(text) => str::from_utf8(text).expect("a UUID is ASCII"),

@@ -1,24 +1,24 @@
-//! Errors of handlers, and their effects on the event.
+//! Handler errors, and what they do to the event.
 //!
 //! | in the handler | effect |
 //! |---|---|
-//! | `?` | the event is retried with back-off, until its attempts are used up |
-//! | `.retry_in(delay)?` | the event is retried after this delay and uses no attempt, for up to 24 hours |
-//! | `.unavailable()?` | the event waits without a limit for a system that is down, and `tidings status` shows the error |
+//! | `?` | the event is retried with backoff, until its attempts are used up |
+//! | `.retry_in(delay)?` | the event is retried after this delay without using up an attempt, for up to 24 hours |
+//! | `.unavailable()?` | the event waits indefinitely for a system that is down, and `tidings status` shows the error |
 //! | `.fatal()?` | the event becomes a dead letter at once |
 //! | `.skip(reason)?` | the event is acknowledged without a retry; its history shows the reason |
 //!
 //! `?` is the safe default: the event is retried and nothing is lost. A failing event blocks only
 //! later events of its key.
 //!
-//! Each event type has a circuit breaker. It opens when five different events have failed since the
-//! last success, and any success closes it. While it is open, new events still get their first
-//! attempt, but retries take turns, one per second, and failures use no attempt. So an outage does not
-//! turn the backlog into dead letters. Only errors with `?` or `.unavailable()?`, panics and timeouts can open it.
-//! A few bad events at the end of a successful batch don't.
+//! Each event type has a circuit breaker. It opens when five different events have failed since the last success, and
+//! any success closes it. While it is open, new events still get their first attempt, but retries take turns, one per
+//! second, and failures don't use up attempts. So an outage does not turn the backlog into dead letters. Only errors
+//! with `?` or `.unavailable()?`, panics and timeouts can open it. A few bad events at the end of a successful batch
+//! don't.
 //!
-//! The last attempt of an event is logged as an error, and its dead letter keeps a trace: the causes of the error, and
-//! the line of the `?`. With `RUST_BACKTRACE=1` the trace also has a backtrace. That of a panic always has one.
+//! An event's last attempt is logged as an error, and its dead letter keeps a trace: the error's causes, and the line
+//! of the `?`. With `RUST_BACKTRACE=1`, the trace also includes a backtrace. A panic's trace always does.
 
 mod origin;
 
@@ -44,12 +44,12 @@ pub type Handled<T = ()> = Result<T, Failure>;
 
 /// The reason why an attempt failed, and its effect on the event.
 ///
-/// `?` converts into it every type that converts into `Box<dyn Error + Send + Sync>`: error types,
-/// `anyhow::Error`, that box itself, and text. For that reason it does not implement [`Error`]. Its
-/// message is the text of the error, followed by the texts of its causes.
+/// Any type that converts into `Box<dyn Error + Send + Sync>` converts into it with `?`: error types, `anyhow::Error`,
+/// that box itself, and strings. For that reason it does not implement [`Error`]. Its message is the error's message,
+/// followed by those of its causes.
 ///
-/// Rust allows no further conversion for a `Box<dyn Error>` that is not `Send` and `Sync`. Write
-/// `.map_err(Failure::retryable)?` for it; the methods of [`FailureExt`] take it as it is.
+/// Rust does not allow another conversion for a `Box<dyn Error>` that is not `Send` and `Sync`. Write
+/// `.map_err(Failure::retryable)?` for it; the methods of [`FailureExt`] accept it directly.
 ///
 /// ```
 /// # use tidings::prelude::*;
@@ -93,14 +93,14 @@ pub(crate) enum FailureAction {
 }
 
 impl Failure {
-    /// A failure after which the event is retried with back-off.
+    /// A failure after which the event is retried with backoff.
     #[track_caller]
     pub fn retryable<K>(reason: impl Reason<K>) -> Self {
         Self { action: FailureAction::Retry, ..reason.into_failure() }
     }
 
     /// A failure after which the event is retried after `delay`, for example when a server sent `Retry-After`. It
-    /// blocks later events with the same key, and uses no attempt: see [`FailureExt::retry_in`].
+    /// blocks later events with the same key, and does not use up an attempt: see [`FailureExt::retry_in`].
     #[track_caller]
     pub fn retryable_in<K>(delay: Duration, reason: impl Reason<K>) -> Self {
         Self { action: FailureAction::RetryIn(delay), ..reason.into_failure() }
@@ -120,7 +120,7 @@ impl Failure {
         Self { action: FailureAction::Unstorable, ..Self::from(message.into()) }
     }
 
-    /// A failure that makes the event a dead letter at once, because no retry can succeed.
+    /// A failure that dead-letters the event immediately, because no retry can succeed.
     #[track_caller]
     pub fn fatal<K>(reason: impl Reason<K>) -> Self {
         Self { action: FailureAction::Fatal, ..reason.into_failure() }
@@ -228,11 +228,11 @@ impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
     }
 }
 
-/// The reason of a [`Failure`]: any error that `?` takes, or a `Box<dyn Error>` that is not `Send` and `Sync`.
+/// The reason for a [`Failure`]: any error that `?` accepts, or a `Box<dyn Error>` that is not `Send` and `Sync`.
 ///
 /// The compiler infers `K`. It only keeps the implementations from overlapping.
 pub trait Reason<K> {
-    /// A failure whose text has the error and its causes.
+    /// Converts it into a failure whose message includes the error and its causes.
     #[track_caller]
     fn into_failure(self) -> Failure;
 }
@@ -290,21 +290,21 @@ impl fmt::Debug for Failure {
     }
 }
 
-/// Sets the effect of an error on the event. Implemented for `Option`, and for `Result` with any
-/// [`Reason`] as its error.
+/// Chooses what an error does to the event. Implemented for `Option`, and for `Result` with any [`Reason`] as its
+/// error.
 pub trait FailureExt<K>: Sized {
     /// The value if there is no error.
     type Value;
 
-    /// Converts an error or `None` into a [`Failure`], and then changes that with `convert`. The other
-    /// methods are short forms of this one.
+    /// Converts an error or `None` into a [`Failure`], and then applies `convert` to it. The other methods are
+    /// shorthands for this one.
     ///
     /// # Errors
     /// The result of `convert`.
     #[track_caller]
     fn or_failure(self, convert: impl FnOnce(Failure) -> Failure) -> Result<Self::Value, Failure>;
 
-    /// Makes the event a dead letter if this is an error: `user.email.parse::<Address>().fatal()?`.
+    /// Dead-letters the event if this is an error: `user.email.parse::<Address>().fatal()?`.
     ///
     /// # Errors
     /// The same error, as a fatal [`Failure`].
@@ -316,9 +316,9 @@ pub trait FailureExt<K>: Sized {
     /// Retries the event after this delay if this is an error:
     /// `mailer.send(&mail).await.retry_in(5.mins())?`.
     ///
-    /// This uses no attempt. It ends with the [`wait_limit`](crate::handler::HandlerExt::wait_limit) of
-    /// the type, by default 24 hours after the event's first failure. The delay is at least 100 ms and
-    /// at most a year.
+    /// This does not use up an attempt. Retries stop at the type's
+    /// [`wait_limit`](crate::handler::HandlerExt::wait_limit), by default 24 hours after the event's first failure. The
+    /// delay is at least 100 ms and at most a year.
     ///
     /// # Errors
     /// The same error, as a [`Failure`] with this delay.
@@ -329,8 +329,9 @@ pub trait FailureExt<K>: Sized {
 
     /// Lets the event wait if this is an error, because a system is down: `pool.begin().await.unavailable()?`.
     ///
-    /// The event uses no attempt and never becomes a dead letter, so use this only for errors that no event can cause.
-    /// It is retried within five seconds, or as a probe of the circuit breaker. `tidings status` shows the error.
+    /// The event does not use up an attempt and never becomes a dead letter, so use this only for errors that no event
+    /// can cause. It is retried within five seconds, or as a probe of the circuit breaker. `tidings status` shows the
+    /// error.
     ///
     /// # Errors
     /// The same error, as a [`Failure`] that lets the event wait.

@@ -1,7 +1,7 @@
-//! The signatures of the methods that a plan takes: handlers, reactions and the hook around handlers.
+//! Method signatures that a plan accepts: handlers, reactions and the hook around handlers.
 //!
-//! Every `async fn` with the right signature implements its trait, so authors never name these traits.
-//! [`HandlerExt`] gives each handler its options.
+//! Every `async fn` with the right signature implements its trait, so authors never name these traits. [`HandlerExt`]
+//! provides the per-handler options.
 //!
 //! The lifetime is a parameter of each trait, so that the future can borrow its arguments and still be
 //! required to be `Send`.
@@ -62,7 +62,7 @@ impl<H: Method<A>, A> Method<WithoutReply<A>> for WithoutReply<H> {
     type Input = H::Input;
 }
 
-/// The options of a handler. Each returns the handler with that option, so they can be chained.
+/// Per-handler options. Each method returns the handler with that option set, so calls can be chained.
 ///
 /// ```
 /// # use tidings::prelude::*;
@@ -83,7 +83,7 @@ impl<H: Method<A>, A> Method<WithoutReply<A>> for WithoutReply<H> {
 pub trait HandlerExt<A>: Sized {
     /// The time zone of the handler's [schedule](crate::plan::Plan::cron), such as `Europe/Berlin`. Default: UTC.
     ///
-    /// When the clocks change, a fixed time comes once in a repeated hour, and at the end of a skipped hour.
+    /// When the clocks change, a fixed time fires once in a repeated hour, and at the end of a skipped hour.
     fn zone(self, zone: &str) -> WithOption<Self>
     where
         Self: Method<A, Input: Scheduled>,
@@ -91,30 +91,31 @@ pub trait HandlerExt<A>: Sized {
         WithOption { handler: self, option: HandlerOption::Zone(zone.to_owned()) }
     }
 
-    /// Timeout of each call of the handler. Default: 30 s. When it expires, the call is
-    /// cancelled at an await point and the attempt has failed. The retry waits for calls in
-    /// [`cx.blocking`](crate::cx::Cx::blocking), but can overlap tasks that the handler spawned itself.
+    /// Sets the timeout for each handler call. Default: 30 s. When it expires, the call is cancelled at an await point
+    /// and the attempt fails. The retry waits for calls in [`cx.blocking`](crate::cx::Cx::blocking), but can overlap
+    /// tasks that the handler spawned itself.
     fn timeout(self, timeout: Duration) -> WithOption<Self> {
         WithOption { handler: self, option: HandlerOption::Timeout(timeout) }
     }
 
-    /// How urgent the events of the handler are, as in `Self::reset_password.priority(Priority::High)`.
-    /// Default: [`Priority::Normal`].
+    /// Sets the priority of the handler's events, as in `Self::reset_password.priority(Priority::High)`. Default:
+    /// [`Priority::Normal`].
     ///
-    /// An urgent event takes the next free worker, instead of waiting behind a backlog. While events of several
-    /// priorities wait, each step up gets four times as many workers, so none of them starves. No running handler is
-    /// interrupted, and the events of a key keep their order: an urgent event lifts the earlier events of its key.
+    /// An urgent event takes the next free worker, instead of waiting behind a backlog. When several priorities are
+    /// waiting, each level gets four times as many workers as the one below, so none of them starves. No running
+    /// handler is interrupted, and per-key order is preserved: an urgent event raises the priority of its key's earlier
+    /// events.
     fn priority(self, priority: Priority) -> WithOption<Self> {
         WithOption { handler: self, option: HandlerOption::Priority(priority) }
     }
 
-    /// Number of attempts of the handler, and the delays between them.
+    /// Sets the retry policy: the number of attempts, and the delays between them.
     ///
-    /// Default: 20 attempts. Each delay is random, between zero and a limit that doubles from 100 ms to
-    /// 30 s. Together the delays take about three minutes (176 s on average, 351 s at most). Failures
-    /// use no attempt while the circuit breaker of the type is open, and neither does
-    /// [`retry_in`](crate::failure::FailureExt::retry_in). A retry goes to another process, and an event is given up
-    /// only after it has failed in three processes, or in all that work.
+    /// Default: 20 attempts. Each delay is random, between zero and a limit that doubles from 100 ms to 30 s. Together
+    /// the delays take about three minutes (176 s on average, 351 s at most). Failures don't use up an attempt while
+    /// the type's circuit breaker is open, and neither does [`retry_in`](crate::failure::FailureExt::retry_in). A retry
+    /// goes to another process, and the runtime gives up on an event only after it has failed in three processes, or in
+    /// all working ones.
     ///
     /// *Work in progress* is retried for a day instead, unless you set [`Retry::attempts`]. That covers a timer, an
     /// ask's answers, and an event that has started a step.
@@ -126,34 +127,34 @@ pub trait HandlerExt<A>: Sized {
     /// [`retry_in`](crate::failure::FailureExt::retry_in), counted from the event's first failure.
     /// Default: 24 hours.
     ///
-    /// A delay is never shortened. But if the handler asks to wait again after this time, the event
-    /// becomes a dead letter with the reason `waited_too_long`, or its key is paused, as
-    /// [`on_max_attempts`](Self::on_max_attempts) says.
+    /// A delay is never shortened. But if the handler asks to wait again after this time, the event becomes a dead
+    /// letter with the reason `waited_too_long`, or its key is paused, depending on
+    /// [`on_max_attempts`](Self::on_max_attempts).
     fn wait_limit(self, wait_limit: Duration) -> WithOption<Self> {
         WithOption { handler: self, option: HandlerOption::WaitLimit(wait_limit) }
     }
 
-    /// The fate of an event after the last attempt of the handler, and after its
-    /// [`wait_limit`](Self::wait_limit). Default: it becomes a dead letter, except that a stateful service's
-    /// [work in progress](Self::retry) pauses its key.
+    /// Sets what happens to an event after its last attempt, or after its [`wait_limit`](Self::wait_limit). Default: it
+    /// becomes a dead letter, except that a stateful service's [work in progress](Self::retry) pauses its key.
     ///
-    /// The same fate comes at once for an event that cannot be decoded, and for an event whose handler leaves a
-    /// state, an emitted event or a reply that cannot be stored.
+    /// The same happens immediately to an event that cannot be decoded, or whose handler produces a state, an emitted
+    /// event or a reply that cannot be stored.
     fn on_max_attempts(self, on_max_attempts: OnMaxAttempts) -> WithOption<Self> {
         WithOption { handler: self, option: HandlerOption::OnMaxAttempts(on_max_attempts) }
     }
 
-    /// Lets the publishers of its events [cancel](crate::publish::Publisher::cancel_event) them, and the handlers of its own
-    /// service too. Default: only operators can cancel an event.
+    /// Lets publishers, and the service's own handlers, [cancel](crate::publish::Publisher::cancel_event) this
+    /// handler's events. Default: only operators can cancel an event.
     ///
-    /// A cancelled call is dropped at an await point, and its worker gets a new service value. That is no failed attempt.
-    /// The option holds from the start of the service, also while no instance runs, until a version without it starts.
+    /// A cancelled call is dropped at an await point, and its worker gets a new service value. This does not count as a
+    /// failed attempt. The option applies from the time the service starts, even while no instance is running, until a
+    /// version without it starts.
     fn cancellable(self) -> WithOption<Self> {
         WithOption { handler: self, option: HandlerOption::Cancellable }
     }
 
     /// Lets a handler that returns a plain `Handled` take a [request](crate::publish::Request), for a service that only
-    /// watches the requests to another service. A caller that asks this service gets no reply.
+    /// observes requests to another service. A caller that asks this service gets no reply.
     fn without_reply(self) -> WithoutReply<Self> {
         WithoutReply(self)
     }
@@ -161,17 +162,17 @@ pub trait HandlerExt<A>: Sized {
 
 impl<H: Method<A>, A> HandlerExt<A> for H {}
 
-/// A handler with one more option, as the methods of [`HandlerExt`] return it.
+/// A handler with an option set, returned by the [`HandlerExt`] methods.
 #[derive(Clone, Debug)]
-#[must_use = "an option has an effect only if the plan gets this value: `plan.on(…)`"]
+#[must_use = "an option takes effect only if you pass this value to the plan: `plan.on(…)`"]
 pub struct WithOption<H> {
     pub(crate) handler: H,
     pub(crate) option: HandlerOption,
 }
 
-/// A handler that owes no reply, as [`HandlerExt::without_reply`] returns it.
+/// A handler that does not reply, returned by [`HandlerExt::without_reply`].
 #[derive(Clone, Debug)]
-#[must_use = "an option has an effect only if the plan gets this value: `plan.on(…)`"]
+#[must_use = "an option takes effect only if you pass this value to the plan: `plan.on(…)`"]
 pub struct WithoutReply<H>(pub(crate) H);
 
 #[derive(Clone, Debug)]
@@ -196,7 +197,7 @@ pub trait WorkflowExt<A>: Sized {
         }
     }
 
-    /// What happens to a start while its key has an open run. Default: it is queued.
+    /// Sets what happens to a start event while its key has an open run. Default: it is queued.
     fn if_running(self, if_running: IfRunning) -> WithWorkflowOption<Self> {
         WithWorkflowOption { workflow: self, option: WorkflowOption::IfRunning(if_running) }
     }
@@ -211,7 +212,7 @@ impl<H: Method<A>, A> WorkflowExt<A> for H {}
 
 /// A workflow with one more option, from [`WorkflowExt`].
 #[derive(Clone, Debug)]
-#[must_use = "an option has an effect only if the plan gets this value: `plan.workflow(…)`"]
+#[must_use = "an option takes effect only if you pass this value to the plan: `plan.workflow(…)`"]
 pub struct WithWorkflowOption<H> {
     pub(crate) workflow: H,
     pub(crate) option: WorkflowOption,

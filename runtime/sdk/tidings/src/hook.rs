@@ -15,7 +15,7 @@ use crate::metadata::Metadata;
 pub(crate) type HookFn =
     Arc<dyn for<'a> Fn(Call, Next<'a>) -> BoxFuture<'a, Handled> + Send + Sync>;
 
-/// One call of a handler, as the hook of [`Plan::around`](crate::plan::Plan::around) sees it.
+/// One handler call, as seen by a [`Plan::around`](crate::plan::Plan::around) hook.
 ///
 /// For a batch, the [`Metadata`] belongs to its first event.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ impl Deref for Call {
 }
 
 impl Call {
-    /// Group of the service. For a broadcast service, it ends in the node's name.
+    /// The service's name. For a broadcast service, it ends in the node's name.
     pub fn service(&self) -> &str {
         self.context.service()
     }
@@ -53,7 +53,7 @@ impl Next<'_> {
     /// Runs the handler. Its reply counts if the hook succeeds too.
     ///
     /// # Errors
-    /// The failure of the handler. Failures of single events, which a handler of batches reports with
+    /// The handler's failure. Per-event failures, which a batch handler reports with
     /// [`BatchCx::fail`](crate::batch::BatchCx::fail), are not included.
     pub async fn run(self) -> Handled {
         self.0.await

@@ -6,8 +6,9 @@ use tidings_types::key::{KEY_SEPARATOR, push_key_field};
 
 /// The key that `#[event(key = (seller, order))]` gives an event, for callers that have only its fields.
 ///
-/// The texts of the fields are joined with `/`. In each text, `%` becomes `%25` and `/` becomes `%2F`, so different
-/// fields never give the same key. A key of one field is its plain text, and needs no such type.
+/// The fields are formatted as strings and joined with `/`. In each field, `%` becomes `%25` and `/` becomes `%2F`, so
+/// different fields never produce the same key. A single-field key is just that field as a string, and does not need
+/// this type.
 ///
 /// ```
 /// # use tidings::prelude::*;
@@ -39,7 +40,7 @@ impl CompositeKey {
         Self(key)
     }
 
-    /// The text with which all keys begin that have these fields and further ones, for
+    /// The prefix shared by all longer keys that start with these fields, for
     /// [`Publisher::states`](crate::publish::Publisher::states).
     pub fn prefix(mut self) -> String {
         self.0.push(KEY_SEPARATOR);

@@ -1,9 +1,8 @@
 //! Event-driven microservices as supervised actors on one durable log.
 //!
-//! A service subscribes to topics and handles their events. If a handler crashes, its supervisor
-//! restarts it. Every event that was acknowledged to its publisher reaches every consumer group at
-//! least once, in order per key. There is no broker to operate: the log runs in the same process as
-//! the services.
+//! A service subscribes to topics and handles their events. If a handler crashes, its supervisor restarts it. Once a
+//! publish is acknowledged, the event reaches every subscribed service at least once, in order per key. There is no
+//! broker to operate: the log runs in the same process as the services.
 //!
 //! # A first service
 //!
@@ -56,18 +55,18 @@
 //! # }
 //! ```
 //!
-//! `docs/start/rust.md` in the repository leads from here to a cluster and a chaos test. The folder `examples` has
-//! small complete services.
+//! `docs/start/rust.md` in the repository takes you from here to a cluster and a chaos test. The `examples` folder
+//! contains small, complete services.
 //!
 //! # Delivery semantics
 //!
 //! - `Ok(())` acknowledges the event; there is no separate ack call.
-//! - `?` retries the event with back-off. `.fatal()?` makes it a dead letter: stored with payload
-//!   and reason, so that an operator can redrive it.
-//! - [`on_dead_letter`](plan::Plan::on_dead_letter) lets a service react to an event that it gives up.
+//! - `?` retries the event with backoff. `.fatal()?` dead-letters it: the payload and the reason are stored, so that an
+//!   operator can redrive it.
+//! - [`on_dead_letter`](plan::Plan::on_dead_letter) lets a service react to an event that it gives up on.
 //! - A panic is a failed attempt, and the worker restarts with a new service value.
-//! - Events are delivered *at least* once. As the idempotency key for side effects, use
-//!   [`cx.event_id`](metadata::Metadata::event_id), which is the same at each attempt.
+//! - Events are delivered *at least* once. Use [`cx.event_id`](metadata::Metadata::event_id) as the idempotency key for
+//!   side effects: it is the same on every attempt.
 //! - An event that cannot be decoded, or has an unknown version of a known type, becomes a dead
 //!   letter. Events of types that no version of the service handles are ignored. During a deploy,
 //!   an event goes only to a process that handles or [ignores](plan::Plan::ignore) its type.
@@ -75,42 +74,42 @@
 //!   [`Limit`](limit::Limit) that you set.
 //! - A [`step`] commits the result of a call, so that a retry does not charge a card again.
 //! - A [`workflow`] is one function that sleeps, waits for events and awaits other actors, without holding a worker.
-//! - A [`Batch`](batch::Batch) handler takes many events at once, for sinks that commit once per
-//!   batch. [`Plan::batch`](plan::Plan::batch) sets their size.
-//! - A [`Stateful`](state::Stateful) service keeps a state and timers for each key. They are committed with the
-//!   ack, so each event changes the state exactly once. Collections that grow belong into a [`Map`](map::Map) of the key.
-//! - The handler of a [`Request`](publish::Request) returns its reply, or [replies later](reply). A stateful handler
-//!   can [ask](cx::StateCx::ask) other keys, and gets their [`Answers`](answers::Answers) as one event.
+//! - A [`Batch`](batch::Batch) handler takes many events at once, for sinks that commit once per batch.
+//!   [`Plan::batch`](plan::Plan::batch) sets the batch size.
+//! - A [`Stateful`](state::Stateful) service keeps state and timers for each key. They are committed with the ack, so
+//!   each event changes the state exactly once. Collections that grow belong in a per-key [`Map`](map::Map).
+//! - A [`Request`](publish::Request) handler returns the reply, or [replies later](reply). A stateful handler can
+//!   [ask](cx::StateCx::ask) other keys, and receives their [`Answers`](answers::Answers) as one event.
 //! - A service with [`broadcast`](plan::Plan::broadcast) in its plan receives every event in each
 //!   process, for read models.
 //!
 //! # Testing
 //!
-//! With the feature `testkit`, `testkit::TestNode` runs services on a node with an in-memory disk
+//! With the `testkit` feature, `testkit::TestNode` runs services on a node with an in-memory disk
 //! and a paused clock, and `testkit::TestCluster` runs several such nodes for chaos tests.
-//! A program without the feature `server` uses `testkit::TestServer`, which starts the real binary.
+//! A program without the `server` feature uses `testkit::TestServer`, which starts the real binary.
 //!
 //! # Features
 //!
-//! - `server` (default): the node, with its log, HTTP API and dashboard. Without it the same source builds faster, and
-//!   the program is always an instance, with its own [routes](node::Node::routes), probes and metrics.
-//! - `otel`: spans for OpenTelemetry.
-//! - `postgres`: the inbox and the outbox of a service that owns a PostgreSQL database.
+//! - `server` (default): the node, with its log, HTTP API and dashboard. Without it, the same source builds faster, and
+//!   the program always runs as an instance, with its own [routes](node::Node::routes), probes and metrics.
+//! - `otel`: OpenTelemetry spans.
+//! - `postgres`: a transactional inbox and outbox for a service that owns a PostgreSQL database.
 //! - `projection`: read models in a redb file, with each event applied exactly once.
 //! - `testkit`: `TestNode` and `TestServer`, for tests only.
-//! - `validate`: `testkit::check_schema`. The feature `server` includes it.
+//! - `validate`: `testkit::check_schema`. The `server` feature includes it.
 //!
 //! # Stability
 //!
-//! The items in this documentation follow semantic versioning as Cargo reads it: a program that compiles with
+//! The items in this documentation follow semantic versioning as Cargo interprets it: a program that compiles with
 //! 0.1.0 compiles with every 0.1.x. A compatible version may add settings, fields and variants to the types that are
-//! marked `#[non_exhaustive]`. The promise has these limits:
+//! marked `#[non_exhaustive]`. There are a few exceptions:
 //!
 //! - Hidden items serve the derive macro and the `tidings` command. They may change in any version, as may all
 //!   `tidings-*` crates except `tidings-bridges`.
-//! - Some errors contain a cause whose type this crate does not export. Use such a cause only through `Display`
-//!   and `Debug`. The texts of errors may change.
-//! - The dead letters of the testkit have the fields of the HTTP API, which you may read. Their type has no
+//! - Some errors contain a cause whose type this crate does not export. Use such a cause only through `Display` and
+//!   `Debug`. Error messages may change.
+//! - The test kit's dead letters have the same fields as in the HTTP API, and you may read them. Their type has no
 //!   stable name.
 //! - The traits in [`handler`] describe the functions that a plan accepts. Do not implement them yourself.
 // The other crates are internal and need no docs on every item.
@@ -258,6 +257,11 @@ pub mod prelude;
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/start/rust-guide.md")]
 struct Guide;
+
+/// Makes the tests run the page on testing.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/testing.md")]
+struct Testing;
 
 /// Makes the tests run the page on chaos tests.
 #[cfg(doctest)]

@@ -1,4 +1,4 @@
-//! Limits that an author sets on the handlers of a service, across all its processes.
+//! Concurrency and rate limits for a service's handlers, across all its processes.
 
 use std::num::NonZeroU32;
 
@@ -6,9 +6,9 @@ use tidings_core::declaration::{self, Period, Rate};
 
 /// How many handlers may run at the same time, and how many attempts may start in a second, a minute or an hour.
 ///
-/// Pass it to [`Plan::limit`](crate::plan::Plan::limit) for the whole group, or to
-/// [`Plan::limit_per_key_prefix`](crate::plan::Plan::limit_per_key_prefix) for each tenant. Events over
-/// a limit wait in the log; they do not fail and use no attempt.
+/// Pass it to [`Plan::limit`](crate::plan::Plan::limit) for the whole service, or to
+/// [`Plan::limit_per_key_prefix`](crate::plan::Plan::limit_per_key_prefix) for each tenant. Events over a limit wait in
+/// the log; they don't fail or use up an attempt.
 ///
 /// ```
 /// # use tidings::prelude::*;
@@ -29,32 +29,32 @@ pub struct Limit {
 pub struct ConcurrencyLimit(u32);
 
 impl Limit {
-    /// A limit under which at most `n_calls` handler calls run at the same time. For a group, a batch is one call. For
-    /// a tenant, each of its keys in a batch is one call.
+    /// Allows at most `n_calls` concurrent handler calls. For a service-wide limit, a batch counts as one call. For a
+    /// tenant limit, each of the tenant's keys in a batch counts as one call.
     ///
-    /// Zero is a [`PlanError::ZeroLimit`](crate::service::PlanError::ZeroLimit).
+    /// Zero fails with [`PlanError::ZeroLimit`](crate::service::PlanError::ZeroLimit).
     #[must_use]
     pub const fn concurrency(n_calls: u32) -> ConcurrencyLimit {
         ConcurrencyLimit(n_calls)
     }
 
-    /// A limit under which at most `n_attempts` attempts start in a second, on average. Retries count, and so does each
-    /// event of a batch. Events without a handler do not count.
+    /// Allows at most `n_attempts` attempts per second, on average. Retries count, and so does each event of a batch.
+    /// Events without a handler do not count.
     ///
-    /// Zero is a [`PlanError::ZeroLimit`](crate::service::PlanError::ZeroLimit).
+    /// Zero fails with [`PlanError::ZeroLimit`](crate::service::PlanError::ZeroLimit).
     #[must_use]
     pub const fn per_second(n_attempts: u32) -> Self {
         Self { concurrency: None, rate: Some((n_attempts, Period::Second)) }
     }
 
-    /// As [`per_second`](Self::per_second), for a minute. The attempts are spread evenly: with 10, one starts every 6 s.
-    /// After a pause, one attempt and a fiftieth of `n_attempts` can start at once.
+    /// Like [`per_second`](Self::per_second), but per minute. The attempts are spread evenly: with 10, one starts every
+    /// 6 s. After an idle period, the burst allowance is one attempt plus a fiftieth of `n_attempts`.
     #[must_use]
     pub const fn per_minute(n_attempts: u32) -> Self {
         Self { concurrency: None, rate: Some((n_attempts, Period::Minute)) }
     }
 
-    /// As [`per_minute`](Self::per_minute), for an hour.
+    /// Like [`per_minute`](Self::per_minute), but per hour.
     #[must_use]
     pub const fn per_hour(n_attempts: u32) -> Self {
         Self { concurrency: None, rate: Some((n_attempts, Period::Hour)) }

@@ -1,4 +1,4 @@
-//! Log lines of the node and its services, on standard error.
+//! Logging for the node and its services, on standard error.
 
 pub(crate) mod call_span;
 

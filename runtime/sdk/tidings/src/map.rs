@@ -1,4 +1,4 @@
-//! Collections in a key: sorted maps, of which a handler reads only the entries that it needs.
+//! Per-key collections: sorted maps from which a handler reads only the entries that it needs.
 //!
 //! A handler opens a [`Map`] with [`StateCx::map`](crate::cx::StateCx::map), and a route with
 //! [`Publisher::key`](crate::publish::Publisher::key). `docs/concepts/collections.md` has the rules.
@@ -26,8 +26,8 @@ pub use handle::MapHandle;
 pub use name::{AsName, Name, NamePrefix};
 pub use range::{MapRange, NameBounds};
 
-/// The declaration of a map that each key of a stateful service has beside its state. Its entries have a [`Name`] of
-/// the type `K`, by which they are sorted, and a value of the type `V`, which is stored as JSON.
+/// Declares a map that a stateful service keeps for each key, alongside its state. Entries are sorted by a [`Name`] of
+/// type `K`, and hold a value of type `V`, which is stored as JSON.
 ///
 /// ```
 /// # use tidings::prelude::*;
@@ -48,7 +48,7 @@ pub struct Map<K, V> {
     names: PhantomData<fn() -> K>,
 }
 
-/// Why a stored entry does not fit the types of its map.
+/// Why a stored entry does not match its map's types.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("the entry {name:?} of the map {map} cannot be read: {reason}")]
 #[non_exhaustive]
@@ -62,10 +62,11 @@ pub struct UnreadableEntry {
 }
 
 impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> Map<K, V> {
-    /// A map with this name, whose values have version 1. The name is stored, so a map with another name is empty.
+    /// A map with this name, whose values have version 1. The name is stored, so renaming a map gives you an empty one.
     ///
     /// # Panics
-    /// If the name does not have 1 to 64 bytes, or starts with the reserved `tidings.`. In a `const`, that is a compile error.
+    /// If the name is not 1 to 64 bytes long, or starts with the reserved `tidings.`. In a `const`, that is a compile
+    /// error.
     pub const fn new(name: &'static str) -> Self {
         assert!(
             !name.is_empty() && name.len() <= MAP_NAME_BYTES_MAX,
@@ -79,9 +80,10 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> Map<K, V> {
         Self { name, format, names: PhantomData }
     }
 
-    /// Sets the version of `V`, which is stored with each entry. Raise it when you rename, remove or convert a field.
+    /// Sets the version of `V`, which is stored with each entry. Increment it when you rename, remove or convert a
+    /// field.
     ///
-    /// `upgrade` gets the version and the JSON of an older entry whenever that is read. The entry keeps its version
+    /// `upgrade` receives an older entry's version and JSON whenever that entry is read. The entry keeps its version
     /// until a handler inserts it again. If `upgrade` fails, or an entry has a newer version, the event waits as it
     /// does for [a state that cannot be read](crate::state::Stateful::upgrade).
     ///

@@ -1,4 +1,4 @@
-//! The metadata of a delivered event: its id, key, headers, position and attempt.
+//! The metadata of a delivered event: its ID, key, headers, position and attempt.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -10,8 +10,8 @@ use tidings_types::offset::Offset;
 
 /// The metadata of a delivered event.
 ///
-/// [`Cx`](crate::cx::Cx), the [`Item`](crate::batch::Item) of a batch and the [`Call`](crate::hook::Call) of a
-/// hook dereference to it. So each of them has these methods, and a function that takes `&Metadata` accepts all three.
+/// [`Cx`](crate::cx::Cx), a batch's [`Item`](crate::batch::Item) and a hook's [`Call`](crate::hook::Call) all
+/// dereference to it, so a function that takes `&Metadata` accepts all three.
 #[derive(Clone, Debug)]
 pub struct Metadata {
     pub(crate) topic: Arc<str>,
@@ -19,13 +19,12 @@ pub struct Metadata {
 }
 
 impl Metadata {
-    /// Id of the event. It is the same at each attempt, so use it as the idempotency key for
-    /// external effects.
+    /// The event's ID. It is the same on every attempt, so use it as the idempotency key for side effects.
     pub fn event_id(&self) -> &str {
         self.delivery.event.id()
     }
 
-    /// The header `source`, or an empty text. An id is unique only together with its topic and its source.
+    /// The `source` header, or an empty string. An ID is unique only within its topic and source.
     pub fn source(&self) -> &str {
         self.header(SOURCE).unwrap_or_default()
     }
@@ -40,15 +39,15 @@ impl Metadata {
         self.delivery.event.key()
     }
 
-    /// The first value of a header of the event. The case of `name` does not matter.
+    /// The first value of the header `name`, which is case-insensitive.
     ///
-    /// An emitted event has the headers `causationid`, which is the id of the event whose handler
-    /// emitted it, and `source`, which is the group of that handler.
+    /// An emitted event has two extra headers: `causationid` is the ID of the event whose handler emitted it, and
+    /// `source` is that handler's service.
     pub fn header(&self, name: &str) -> Option<&str> {
         headers::find(&self.delivery, name)
     }
 
-    /// Names and values of all headers of the event, in the order in which they were set.
+    /// All header names and values, in the order they were set.
     pub fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
         headers::all(&self.delivery)
     }
@@ -58,7 +57,7 @@ impl Metadata {
         &self.topic
     }
 
-    /// Partition of the topic that has the event; 0 unless another broker stores it.
+    /// The event's partition; 0 unless an external broker stores the topic.
     pub fn partition(&self) -> u32 {
         self.delivery.position().partition
     }
@@ -68,18 +67,18 @@ impl Metadata {
         self.delivery.position().offset
     }
 
-    /// Number of this call for the event, starting at 1. It can exceed the attempts of the retry policy,
-    /// because `retry_in` and failures during an outage do not count against that policy.
+    /// The attempt number, starting at 1. It can exceed the retry policy's limit, because `retry_in` and failures
+    /// during an outage do not count against that policy.
     pub const fn attempt(&self) -> u32 {
         self.delivery.attempt
     }
 
-    /// Fencing token: grows whenever an instance joins or leaves the service, or a lease expires.
+    /// Fencing token: increases whenever an instance joins or leaves the service, or a lease expires.
     ///
-    /// A process that was suspended cannot know that its events were given to another process. If your own
-    /// database keeps the highest token of each key and refuses writes with a lower one, a late
-    /// handler changes nothing. For topics that another broker stores, it is the time at which the process
-    /// got the partition, so the clocks of your machines must agree.
+    /// A suspended process cannot know that its events were reassigned. If your database stores the highest token for
+    /// each key and rejects writes with a lower one, a stale handler cannot change anything. For topics in an external
+    /// broker, the token is the time at which the process was assigned the partition, so your machines' clocks must
+    /// agree.
     pub fn fence(&self) -> u64 {
         self.delivery.fence()
     }

@@ -29,9 +29,8 @@ use crate::{instance, logging};
 
 /// Builder for a node: one process with its log, HTTP API and services.
 ///
-/// With the settings `TIDINGS_CONNECT` and `TIDINGS_CREDENTIAL`, the same program is a *service instance*: it
-/// runs its services for the nodes of a cluster, and has no log, no vote and no id of its own. Without the
-/// feature `server`, it can only be an instance.
+/// With `TIDINGS_CONNECT` and `TIDINGS_CREDENTIAL` set, the same program is a *service instance*: it runs its services
+/// against a cluster, and has no log, vote or ID of its own. Without the `server` feature, it can only be an instance.
 ///
 /// ```no_run
 /// # use tidings::prelude::*;
@@ -68,12 +67,12 @@ impl Node {
     /// By default, data is stored in `./.tidings` and HTTP listens on `127.0.0.1:7270`.
     ///
     /// # Errors
-    /// [`Error::Config`] if the configuration is invalid. It names the setting and its source.
+    /// [`Error::Config`] if the configuration is invalid. The error names the setting and its source.
     pub fn from_env() -> Result<Self> {
         crate::config::from_env().map(Self::with)
     }
 
-    /// Uses this configuration.
+    /// Creates a builder with this configuration.
     pub fn with(config: Config) -> Self {
         let socket = &config.log.handlers;
         let journal = || match HandlerJournal::connect(socket) {
@@ -97,8 +96,8 @@ impl Node {
         }
     }
 
-    /// Data directory of the node. It might not exist until the node starts. An instance without the setting
-    /// `node.data_dir` has a temporary directory, which is deleted when it stops.
+    /// The node's data directory. It might not exist until the node starts. An instance without `node.data_dir` uses a
+    /// temporary directory, which is deleted when it stops.
     pub fn data_dir(&self) -> PathBuf {
         self.data.path().to_owned()
     }
@@ -115,7 +114,7 @@ impl Node {
         self.service_with(move |_| ready(Ok(new_service())))
     }
 
-    /// Adds a service whose constructor awaits something, can fail, or needs to know its process.
+    /// Adds a service whose constructor is async, can fail, or needs information about its process.
     ///
     /// ```no_run
     /// # use tidings::prelude::*;
@@ -128,13 +127,12 @@ impl Node {
     /// # }
     /// ```
     ///
-    /// The closure is called for each worker and after each restart. All workers start at the same
-    /// time, and a worker gets no event before its value exists. The process is not ready while it waits for
-    /// the first worker.
+    /// The closure is called for each worker and after each restart. All workers start at the same time, and a worker
+    /// receives no events until its value is built. The process is not ready while it waits for the first worker.
     ///
-    /// An error, a panic or a wait of more than 30 s is a crash of the worker, which restarts for ever with a
-    /// back-off of at most 10 s. Meanwhile the events wait or go to other processes, `tidings status` shows the
-    /// error, and an instance without a worker is not ready. So the constructor needs no retries of its own.
+    /// An error, a panic or a wait of more than 30 s crashes the worker, which restarts forever with a backoff of at
+    /// most 10 s. Meanwhile, events wait or go to other processes, `tidings status` shows the error, and an instance
+    /// without a worker is not ready. The constructor therefore does not need its own retries.
     #[must_use]
     pub fn service_with<S, F>(
         mut self,
@@ -149,10 +147,10 @@ impl Node {
         self
     }
 
-    /// Adds a task that belongs to no service, such as a poller. The closure can capture values.
+    /// Adds a task that is not part of any service, such as a poller. The closure can capture values.
     ///
-    /// It is supervised like a [task of a service](crate::plan::Plan::task): an error or a panic is
-    /// a crash, after which it restarts with back-off, if `restart` allows it.
+    /// It is supervised like a [service's task](crate::plan::Plan::task): an error or a panic is a crash, after which
+    /// it restarts with backoff, if `restart` allows it.
     ///
     /// ```no_run
     /// # use tidings::prelude::*;
@@ -181,21 +179,19 @@ impl Node {
         self
     }
 
-    /// As [`Plan::escalate_after`](crate::plan::Plan::escalate_after), for all [tasks](Self::task) of this node,
-    /// and for all services whose plans have no limit of their own.
+    /// Like [`Plan::escalate_after`](crate::plan::Plan::escalate_after), for all [tasks](Self::task) of this node, and
+    /// for all services whose plans don't set their own limit.
     #[must_use]
     pub const fn escalate_after(mut self, limit: Duration) -> Self {
         self.escalate_after = Some(limit);
         self
     }
 
-    /// Adds HTTP routes to the node's address. `/v1`, `/ui`, `/metrics`, `/livez`, `/readyz`
-    /// and `/startupz` are reserved. With the setting `http.routes_listen` another address serves only
-    /// these routes, to everybody.
+    /// Adds HTTP routes to the node's address. `/v1`, `/ui`, `/metrics`, `/livez`, `/readyz` and `/startupz` are
+    /// reserved. If `http.routes_listen` is set, a second address serves only these routes, to anyone.
     ///
-    /// Routes run on the same threads as the services. The closure is called once the node has
-    /// started. Operators see the events of routes as published by the service that was added
-    /// before them.
+    /// Routes run on the same threads as the services. The closure is called once the node has started. Events that
+    /// routes publish are attributed to the service that was added before them.
     #[must_use]
     pub fn routes(
         mut self,
@@ -207,21 +203,20 @@ impl Node {
         self
     }
 
-    /// Runs the node until SIGTERM or Ctrl-C, then shuts it down gracefully. Unfinished events are
-    /// redelivered at the next start. Logs to standard error as the settings `log.level` and
-    /// `log.format` say, unless the program has set up its own logging.
+    /// Runs the node until SIGTERM or Ctrl-C, then shuts it down gracefully. Unfinished events are redelivered at the
+    /// next start. Logs to standard error according to `log.level` and `log.format`, unless the program has set up its
+    /// own logging.
     ///
-    /// The process ends at the latest 2 s after `node.drain_timeout`, even if a handler blocks all
-    /// threads. A second signal ends it at once.
+    /// The process exits no later than 2 s after `node.drain_timeout`, even if a handler blocks all threads. A second
+    /// signal exits immediately.
     ///
-    /// A node that contradicts its cluster ends the process with exit code 78, which tells a service
-    /// manager not to restart it: it has halted or was removed, or it is a member of a cluster and has
-    /// no `[cluster]` settings.
+    /// A node that conflicts with its cluster exits with code 78, which tells a service manager not to restart it. This
+    /// happens if the node has halted or was removed, or if it belongs to a cluster but has no `[cluster]` settings.
     ///
     /// # Errors
-    /// The errors of [`start`](Self::start), [`Error::LogLevel`] and [`Error::Signals`]. Later it ends
-    /// with the errors of [`Running::failed`]. An instance whose service [hangs](ServiceFailure::Hangs) cannot
-    /// return, and exits with code 1.
+    /// At startup, any error from [`start`](Self::start), [`Error::LogLevel`] or [`Error::Signals`]. After that, any
+    /// error from [`Running::failed`]. An instance whose service [hangs](ServiceFailure::Hangs) cannot return, and
+    /// exits with code 1.
     pub async fn run(self) -> Result<()> {
         // Listens first, so that a signal during the start is not lost.
         let drain_timeout = self.config.node.drain_timeout;
@@ -270,13 +265,14 @@ impl Node {
     /// Starts the node. Its services run on the caller's runtime.
     ///
     /// # Errors
-    /// - [`Error::Plan`] if the plan of a service is invalid.
-    /// - [`Error::Start`] if the data directory or the settings of the cluster cannot be used.
-    /// - [`Error::Instance`] if an instance cannot use its data directory, if its credential is refused, or if no node
+    /// - [`Error::Plan`] if a service's plan is invalid.
+    /// - [`Error::Start`] if the data directory or the cluster settings cannot be used.
+    /// - [`Error::Instance`] if an instance cannot use its data directory, if its credential is rejected, or if no node
     ///   admits it within 30 s.
-    /// - [`Error::Credential`] if the credential of an instance is malformed.
-    /// - [`Error::Tracing`] if the variables of OpenTelemetry are invalid.
-    /// - [`Error::NoServer`] if the program is no instance, and lacks the feature `server`.
+    /// - [`Error::Credential`] if an instance's credential is malformed.
+    /// - [`Error::Tracing`] if the OpenTelemetry variables are invalid.
+    /// - [`Error::NoServer`] if the program is not configured as an instance, and was built without the `server`
+    ///   feature.
     /// - [`Error::Http`] if the HTTP address cannot be used.
     /// - [`Error::Bridge`] or [`Error::Broker`] if the configuration names a broker, an outbox or a
     ///   webhook that this program cannot use.
@@ -338,7 +334,7 @@ pub struct Running {
 }
 
 impl Running {
-    /// Address that serves only the routes of services, if `http.routes_listen` is set.
+    /// Address that serves only service routes, if `http.routes_listen` is set.
     pub const fn routes_addr(&self) -> Option<SocketAddr> {
         self.http.server.routes_addr()
     }
@@ -363,9 +359,9 @@ impl Running {
         self.process.checks().iter().all(|check| check.ok)
     }
 
-    /// Waits until only a new process can go on: the cluster refuses this instance for good ([`Error::Refused`]),
-    /// or a service has failed ([`Error::Service`]). The program should then [stop](Self::stop) the node and end with
-    /// the error, as [`Node::run`] does. Until then, `/livez` fails.
+    /// Waits for a failure that only a new process can recover from: the cluster permanently rejects this instance
+    /// ([`Error::Refused`]), or a service fails ([`Error::Service`]). The program should then [stop](Self::stop) the
+    /// node and exit with the error, as [`Node::run`] does. Until it does, `/livez` fails.
     pub async fn failed(&self) -> Error {
         self.process.failed().await
     }
@@ -375,8 +371,8 @@ impl Running {
         Publisher::new(self.process.handle().clone(), "program")
     }
 
-    /// Shuts the node down gracefully: refuses new requests, waits for running requests and
-    /// handlers, and commits their outcomes.
+    /// Shuts the node down gracefully: rejects new requests, waits for in-flight requests and handlers, and commits
+    /// their outcomes.
     pub async fn stop(self) {
         self.process.close_intake();
         // Both at once, because they share the time that a shutdown may take.

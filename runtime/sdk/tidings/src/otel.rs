@@ -1,6 +1,6 @@
 //! Exports the spans `publish TOPIC` and `process TOPIC` with OpenTelemetry.
 //!
-//! A program with the feature `otel` needs no code for that: set `OTEL_EXPORTER_OTLP_ENDPOINT`, such as
+//! A program with the `otel` feature needs no extra code: set `OTEL_EXPORTER_OTLP_ENDPOINT`, such as
 //! `http://localhost:4318`. Without that variable, no span is created. `docs/recipes/tracing.md` describes the spans.
 
 mod http_client;
@@ -31,10 +31,10 @@ const SCOPE: &str = "tidings";
 /// provider.
 static PROVIDER: LazyLock<Result<Option<SdkTracerProvider>, String>> = LazyLock::new(provider);
 
-/// The layer that exports your own `tracing` spans, and the spans of libraries, as children of the spans of tidings.
-/// `None`, which is a layer too, if no endpoint is set or the variables are invalid; a node then reports the error.
+/// The layer that exports your own `tracing` spans, and the spans of libraries, as children of tidings spans. Returns
+/// `None`, which is also a layer, if no endpoint is set or the variables are invalid; a node then reports the error.
 ///
-/// [`Node::run`](crate::Node::run) adds it by itself, unless the program has set up its own logging:
+/// [`Node::run`](crate::Node::run) adds it automatically, unless the program has set up its own logging:
 ///
 /// ```no_run
 /// use tracing_subscriber::prelude::*;
@@ -49,8 +49,8 @@ pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> Option<impl Layer<S>> 
     Some(tracing_opentelemetry::layer().with_tracer(tracer).with_filter(filter_fn(is_exported)))
 }
 
-/// Creates the spans of tidings with the global tracer provider of `opentelemetry` 0.33, for a program that sets up its
-/// own export. Call it after `opentelemetry::global::set_tracer_provider`, and before the node starts.
+/// Creates tidings spans with the global tracer provider of `opentelemetry` 0.33, for a program that sets up its own
+/// export. Call it after `opentelemetry::global::set_tracer_provider`, and before the node starts.
 pub fn use_global_provider() {
     spans::enable(global::tracer(SCOPE), Box::new(TraceContextPropagator::new()), None);
 }

@@ -1,6 +1,7 @@
-//! Events as rows of the table `tidings.outbox`, for any driver of PostgreSQL.
+//! Events as rows of the `tidings.outbox` table, for any PostgreSQL driver.
 //!
-//! The feature `postgres` inserts these rows for you. For other drivers, such as sqlx, `docs/recipes/inbox.md` has the SQL.
+//! The `postgres` feature inserts these rows for you. For other drivers, such as sqlx, `docs/recipes/inbox.md` has the
+//! SQL.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,14 +10,14 @@ use serde::de::IgnoredAny;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::headers;
 
-/// The values of the columns of `tidings.outbox` for one event.
+/// The column values of one event's `tidings.outbox` row.
 ///
 /// It comes from [`Publisher::outbox_row`](crate::publish::Publisher::outbox_row) or from
 /// [`Cx::take_outbox_rows`](crate::cx::Cx::take_outbox_rows).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OutboxRow {
-    /// Id of the event.
+    /// ID of the event.
     pub id: String,
     /// Topic of the event.
     pub topic: &'static str,
@@ -24,13 +25,13 @@ pub struct OutboxRow {
     pub event_type: String,
     /// Key of the event; `None` if it is unordered.
     pub key: Option<String>,
-    /// The content, if it is JSON.
+    /// The payload, if it is JSON.
     pub data: Option<String>,
-    /// The content, if it is not JSON.
+    /// The payload, if it is not JSON.
     pub binary_data: Option<Vec<u8>>,
-    /// The text of a JSON object.
+    /// The headers, as a serialized JSON object.
     pub headers: String,
-    /// The time of an event that is published later.
+    /// When to publish the event, if it is scheduled.
     pub deliver_at: Option<SystemTime>,
 }
 

@@ -1,4 +1,4 @@
-//! The plan of a service: its event types, workers and tasks, and how it handles failures.
+//! A service's plan: its event types, workers, tasks and failure handling.
 
 use std::any::TypeId;
 use std::fmt;
@@ -30,11 +30,10 @@ pub use tidings_core::supervision::{Restart, Strategy};
 
 /// Default number of workers per process.
 pub const WORKERS_DEFAULT: usize = 8;
-/// Longest time that [`Plan::batch`] may let events wait for more events.
+/// The longest wait that [`Plan::batch`] accepts.
 pub const BATCH_WAIT_MAX: Duration = Duration::from_secs(3_600);
 
-/// The handlers of a service, the number of its workers, and its rules for failures. Every setting
-/// has a default.
+/// A service's handlers, worker count and failure handling. Every setting has a default.
 pub struct Plan<S> {
     pub(crate) erased: ErasedPlan,
     service: PhantomData<fn(S) -> S>,
@@ -45,19 +44,20 @@ impl<S: 'static> Plan<S> {
         Self { erased: ErasedPlan::new(name, WORKERS_DEFAULT), service: PhantomData }
     }
 
-    /// Workers per process, from 1 to 4,096 and 8 by default: the number of keys handled in parallel.
+    /// Sets the number of workers per process, and so how many keys are handled in parallel. The range is 1 to 4,096,
+    /// and the default is 8.
     ///
-    /// A worker handles one event at a time, so handlers of 200 ms need 200 workers for 1,000 events
-    /// per second. An idle worker costs a few KiB and no thread. But each worker builds its own service
-    /// value: create a connection pool or an HTTP client once, and give each value a clone of it.
+    /// A worker handles one event at a time, so a 200 ms handler needs 200 workers for 1,000 events per second. An idle
+    /// worker costs a few KiB and no thread. But each worker builds its own service value: create a connection pool or
+    /// an HTTP client once, and clone it into each value.
     #[must_use]
     pub const fn workers(mut self, n_workers: usize) -> Self {
         self.erased.workers = n_workers;
         self
     }
 
-    /// Gives the service an inbox: each handler and each reaction runs in a transaction. Their changes, their
-    /// emitted events and their replies take effect once, however often an event is delivered.
+    /// Gives the service an inbox: each handler and each reaction runs in a transaction. Their changes, their emitted
+    /// events and their replies take effect once, no matter how often an event is delivered.
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -82,14 +82,16 @@ impl<S: 'static> Plan<S> {
     /// }
     /// ```
     ///
-    /// Each worker calls `find` once, when it starts. Handlers reach their transaction through a [`DbCx`](crate::cx::DbCx).
-    /// Those that take a plain `Cx` run in a transaction too, so that all emitted events leave in order.
+    /// Each worker calls `find` once, when it starts. Handlers reach their transaction through a
+    /// [`DbCx`](crate::cx::DbCx). Handlers that take a plain `Cx` run in a transaction too, so that all emitted events
+    /// are published in order.
     ///
-    /// The database needs the tables of `tidings bridge outbox-sql`, and a relay if a handler emits. While it lacks them or is
-    /// down, events wait without using attempts, and `tidings status` names the cause. After a serialization failure or a
-    /// deadlock, the handler runs again at once, up to four times.
+    /// The database needs the tables from `tidings bridge outbox-sql`, and a relay if a handler emits. While those are
+    /// missing or the database is down, events wait without using up attempts, and `tidings status` shows the cause.
+    /// After a serialization failure or a deadlock, the handler runs again at once, up to four times.
     ///
-    /// Keyed state, batches and broadcasts are a [`PlanError::BesideDatabase`](crate::service::PlanError::BesideDatabase).
+    /// Combining a database with keyed state, batches or broadcast fails with
+    /// [`PlanError::BesideDatabase`](crate::service::PlanError::BesideDatabase).
     #[cfg(feature = "postgres")]
     #[must_use]
     pub fn database(mut self, find: fn(&S) -> &Postgres) -> Self {
@@ -99,8 +101,8 @@ impl<S: 'static> Plan<S> {
         self
     }
 
-    /// Adds a handler: an async method whose argument gives the event type, and so the topic that the
-    /// service subscribes to. [`HandlerExt`](crate::handler::HandlerExt) has its options, such as `timeout`.
+    /// Adds a handler: an async method whose argument determines the event type, and with it the topic to subscribe to.
+    /// See [`HandlerExt`](crate::handler::HandlerExt) for options such as `timeout`.
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -133,28 +135,28 @@ impl<S: 'static> Plan<S> {
     /// }
     /// ```
     ///
-    /// - **Result.** `Ok(())` acknowledges the event. `?` retries it, and `.fatal()?` makes it a dead
-    ///   letter; see [`failure`](crate::failure).
-    /// - **Replies.** The handler of a [`Request`](crate::publish::Request) returns its reply, as in `Handled<bool>`,
-    ///   unless it has the option [`without_reply`](crate::handler::HandlerExt::without_reply).
-    /// - **Topic.** The handler gets its type only from the topic that the type declares, so the credentials and
-    ///   the schemas of that topic protect it. In another topic of the service, an event of that type becomes a dead
-    ///   letter with the reason `wrong_topic`, unless the plan has [`ignore_in`](Self::ignore_in).
-    /// - **Order.** Events with equal keys are handled one after the other, but by any worker. The next
-    ///   one starts once this one has succeeded or is a dead letter.
-    /// - **Duplicates.** Events are delivered *at least* once. As the idempotency key for external
-    ///   effects, use [`cx.event_id`](crate::metadata::Metadata::event_id), which is the same at each attempt.
-    /// - **Versions.** If the type has `#[event(upgrades = Previous)]`, the handler also gets the events of
-    ///   `Previous`, converted with `From`.
-    /// - **State.** In a [`Stateful`](crate::state::Stateful) service, each handler also takes the state of its
-    ///   event's key. Its timers are in [`StateCx`](crate::cx::StateCx).
+    /// - **Result.** `Ok(())` acknowledges the event. `?` retries it, and `.fatal()?` dead-letters it; see
+    ///   [`failure`](crate::failure).
+    /// - **Replies.** A [`Request`](crate::publish::Request) handler returns the reply, as in `Handled<bool>`, unless
+    ///   you add [`without_reply`](crate::handler::HandlerExt::without_reply).
+    /// - **Topic.** The handler receives events only from the topic that their type declares, so that topic's
+    ///   credentials and schemas protect it. If the same type arrives on another of the service's topics, it is
+    ///   dead-lettered with the reason `wrong_topic`, unless the plan uses [`ignore_in`](Self::ignore_in).
+    /// - **Order.** Events with the same key are handled one at a time, on any worker. The next one starts once the
+    ///   previous one has succeeded or been dead-lettered.
+    /// - **Duplicates.** Events are delivered *at least* once. Use [`cx.event_id`](crate::metadata::Metadata::event_id)
+    ///   as the idempotency key for side effects: it is the same on every attempt.
+    /// - **Versions.** If the type has `#[event(upgrades = Previous)]`, the handler also receives `Previous` events,
+    ///   converted with `From`.
+    /// - **State.** In a [`Stateful`](crate::state::Stateful) service, each handler also takes the state of its event's
+    ///   key. It sets timers through [`StateCx`](crate::cx::StateCx).
     /// - **Database.** If the plan has a `database`, a handler gets its transaction from a `DbCx`.
-    /// - **Panics and timeouts** are a failed attempt. The worker then restarts with a new service
-    ///   value, because the old value may be half-changed.
-    /// - **Logs.** Every `tracing` line of the handler carries group, event id, key and attempt. That
-    ///   costs one span per call; the log directive `tidings::event=off` saves it.
+    /// - **Panics and timeouts** count as a failed attempt. The worker then restarts with a new service value, because
+    ///   the old value may be partly updated.
+    /// - **Logs.** Every `tracing` line in the handler carries the service, event ID, key and attempt. That costs one
+    ///   span per call; the log directive `tidings::event=off` turns it off.
     ///
-    /// Two handlers for one type and topic are a [`PlanError::Twice`](crate::service::PlanError::Twice).
+    /// Two handlers for the same type and topic fail with [`PlanError::Twice`](crate::service::PlanError::Twice).
     #[must_use]
     pub fn on<A>(mut self, handler: impl Method<A> + Plannable<S, A, Kind: Unscheduled>) -> Self {
         self.erased.handlers.push(handler.planned());
@@ -171,18 +173,20 @@ impl<S: 'static> Plan<S> {
     /// A `timeout` limits the work between two waits, not the whole run.
     ///
     /// Runs are stored as keyed state, but the service need not implement [`Stateful`](crate::state::Stateful), and its
-    /// other handlers need not take a state. An existing stateless service needs a new name to gain a workflow.
-    /// A broadcast, a database or a batch handler is a [`PlanError::Workflow`](crate::service::PlanError::Workflow).
+    /// other handlers need not take a state. An existing stateless service needs a new name to gain a workflow. A
+    /// broadcast, a database or a batch handler in the same plan fails with
+    /// [`PlanError::Workflow`](crate::service::PlanError::Workflow).
     #[must_use]
     pub fn workflow<A>(mut self, workflow: impl Method<A> + PlannableWorkflow<S, A>) -> Self {
         self.erased.workflows.push(workflow.planned());
         self
     }
 
-    /// As [`on`](Self::on), but the handler takes its type from `topics` instead of the topic that the type declares.
-    /// `topics` is a name, or a pattern as for [`on_any`](Self::on_any): `plan.on_in("orders.*", Self::placed)`.
+    /// Like [`on`](Self::on), but the handler receives its event type from `topics` instead of the topic that the type
+    /// declares. `topics` is a name, or a pattern as for [`on_any`](Self::on_any):
+    /// `plan.on_in("orders.*", Self::placed)`.
     ///
-    /// If several handlers of a type match a topic, the first in the plan gets the event. No schema is registered for a
+    /// If several handlers for a type match a topic, the first one in the plan wins. No schema is registered for a
     /// pattern.
     #[must_use]
     pub fn on_in<A>(
@@ -194,8 +198,9 @@ impl<S: 'static> Plan<S> {
         self
     }
 
-    /// Adds a *catch-all*: a handler for all events of `topics` that no other handler takes and the plan does not
-    /// [ignore](Self::ignore). It takes an [`AnyEvent`] or a batch of them, and has the options of [`on`](Self::on).
+    /// Adds a *catch-all*: a handler for all events in `topics` that no other handler takes and the plan does not
+    /// [ignore](Self::ignore). It takes an [`AnyEvent`] or a batch of them, and accepts the same options as
+    /// [`on`](Self::on).
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -217,13 +222,13 @@ impl<S: 'static> Plan<S> {
     /// }
     /// ```
     ///
-    /// `topics` is a name, or a prefix that ends in `*`. Such a pattern matches the topics that the credential of the
-    /// service allows, and no internal topic. The group reads a later topic from its first event, also if the service
-    /// was not running then. If several catch-alls match, the first in the plan gets the event.
+    /// `topics` is a name, or a prefix that ends in `*`. A pattern matches the topics that the service's credential
+    /// allows, and never an internal topic. A topic created later is read from its first event, even if the service was
+    /// not running at the time. If several catch-alls match, the first one in the plan wins.
     ///
     /// To answer requests, a catch-all returns a `serde_json::Value`, or a [`Reply`](crate::reply::Reply) of one.
     ///
-    /// A catch-all also gets the events that it emits into its own pattern. Ignore their type to end that cycle.
+    /// A catch-all also receives the events that it emits into its own pattern. Ignore their type to break the loop.
     #[must_use]
     pub fn on_any<A>(
         self,
@@ -233,9 +238,9 @@ impl<S: 'static> Plan<S> {
         self.on_in(topics, handler)
     }
 
-    /// Declares a cron schedule, and adds the handler of its [`Tick`](crate::tick::Tick). Each tick goes to one process of the service.
-    /// The handler has the options of [`on`](Self::on), including its timeout of 30 s, and a
-    /// [`zone`](crate::handler::HandlerExt::zone).
+    /// Declares a cron schedule and adds a handler for its [`Tick`](crate::tick::Tick). Each tick goes to one of the
+    /// service's processes. The handler accepts the same options as [`on`](Self::on), including the default timeout of
+    /// 30 s, plus a [`zone`](crate::handler::HandlerExt::zone).
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -257,11 +262,12 @@ impl<S: 'static> Plan<S> {
     /// }
     /// ```
     ///
-    /// `name` has lower-case letters, digits, `_` and `-`. `expression` has the fields minute, hour, day, month and
-    /// weekday. A mistake is a [`PlanError::Schedule`](crate::service::PlanError::Schedule).
+    /// `name` may contain lowercase letters, digits, `_` and `-`. `expression` has the fields minute, hour, day, month
+    /// and weekday. An invalid schedule fails with [`PlanError::Schedule`](crate::service::PlanError::Schedule).
     ///
-    /// A restart changes nothing. The next tick waits until the last one is handled, and then one tick stands for all
-    /// missed times. A schedule changes or ends when no running version of the service declares it as it is.
+    /// Restarts don't affect the schedule. A tick waits until the previous one is handled, and missed times are
+    /// coalesced into one tick. A schedule is updated or removed once no running version of the service declares it in
+    /// its current form.
     #[must_use]
     pub fn cron<A>(
         mut self,
@@ -273,21 +279,21 @@ impl<S: 'static> Plan<S> {
         self
     }
 
-    /// Adds a [reaction](Reaction) to events that could not be handled. It runs right before the event
-    /// becomes a dead letter, for example to emit an event that cancels the order. Its argument gives
-    /// the event type; it gets single events also if the handler of that type takes batches.
+    /// Adds a [reaction](Reaction) to events that could not be handled. It runs right before the event becomes a dead
+    /// letter, for example to emit an event that cancels the order. Its argument determines the event type. It receives
+    /// one event at a time, even if that type's handler takes batches.
     ///
     /// Events that it emits are stored in one transaction with the dead letter. If it fails, the dead
     /// letter is stored without them. It runs again after a crash, and after
     /// [`unavailable`](crate::failure::FailureExt::unavailable).
     ///
-    /// It runs after a fatal error, after the last attempt, after the wait limit of `retry_in`, and
-    /// after the third crash of a process that was handling the event. It does not run for an event
-    /// that cannot be decoded or that an operator gives up. It gets no [state](crate::state::Stateful); to change
-    /// the state of its key, emit an event that the service handles. It can
-    /// [answer a ticket](crate::cx::Cx::reply_to), so that a caller learns of the failure at once.
+    /// It runs after a fatal error, after the last attempt, after the `retry_in` wait limit, and after the third crash
+    /// of a process that was handling the event. It does not run for an event that cannot be decoded or that an
+    /// operator gives up on. It has no access to [state](crate::state::Stateful); to change the key's state, emit an
+    /// event that the service handles. It can [answer a ticket](crate::cx::Cx::reply_to), so that a caller learns of
+    /// the failure at once.
     ///
-    /// A type without a handler is a
+    /// A reaction to a type without a handler fails with
     /// [`PlanError::ReactionWithoutHandler`](crate::service::PlanError::ReactionWithoutHandler).
     #[must_use]
     pub fn on_dead_letter<E: Received, C: EventCx>(
@@ -298,7 +304,7 @@ impl<S: 'static> Plan<S> {
         self
     }
 
-    /// Runs a hook around every call of a handler of this service, for metrics and error reporting.
+    /// Runs a hook around every handler call in this service, for metrics and error reporting.
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -314,11 +320,10 @@ impl<S: 'static> Plan<S> {
     /// # }
     /// ```
     ///
-    /// The result of the hook is the result of the call: `Ok` acknowledges the event and publishes the
-    /// events that the handler has emitted, even if the handler failed afterwards. The time of the hook
-    /// counts towards the timeout. If the handler panics or times out, the hook is dropped at
-    /// `next.run().await`. If it returns `Ok` without a success of the handler, a request gets no reply.
-    /// It does not run around reactions to dead letters. A second hook is a
+    /// The hook's result becomes the call's result: `Ok` acknowledges the event and publishes whatever the handler
+    /// emitted, even if the handler then failed. Time spent in the hook counts toward the timeout. If the handler
+    /// panics or times out, the hook is dropped at `next.run().await`. If the hook returns `Ok` although the handler
+    /// did not succeed, a request gets no reply. The hook does not wrap dead-letter reactions. A second hook fails with
     /// [`PlanError::TwoHooks`](crate::service::PlanError::TwoHooks).
     #[must_use]
     pub fn around(mut self, hook: impl for<'a> Hook<'a>) -> Self {
@@ -326,12 +331,12 @@ impl<S: 'static> Plan<S> {
         self
     }
 
-    /// Passes a header of the handled event on to the events that its handler emits, such as `tenant`.
-    /// The case of the name does not matter.
+    /// Copies a header, such as `tenant`, from the handled event to the events that its handler emits. The name is
+    /// case-insensitive.
     ///
-    /// `traceparent` and `tracestate` of [W3C Trace Context](https://www.w3.org/TR/trace-context/) and
-    /// `correlationid` are always passed on. tidings sets `causationid` and `source` itself, so they are
-    /// a [`PlanError::ReservedHeader`](crate::service::PlanError::ReservedHeader).
+    /// `traceparent` and `tracestate` from [W3C Trace Context](https://www.w3.org/TR/trace-context/) and
+    /// `correlationid` are always propagated. tidings sets `causationid` and `source` itself, so naming them fails with
+    /// [`PlanError::ReservedHeader`](crate::service::PlanError::ReservedHeader).
     #[must_use]
     pub fn propagate(mut self, header: &'static str) -> Self {
         self.erased.propagated.push(header);
@@ -341,15 +346,15 @@ impl<S: 'static> Plan<S> {
     /// Acknowledges events of this type without a handler. `event_type` is the wire name with its version,
     /// such as `order.shipped.v1`.
     ///
-    /// A group remembers each type that a version of its service has handled. An event of such a type
-    /// waits, and blocks its key, until a process handles or ignores the type. So use this when you
-    /// remove a handler, or to release the keys after a rollback. It also skips one version of a type
-    /// whose other version has a handler; otherwise such an event becomes a dead letter.
+    /// The cluster remembers every type that any version of the service has handled. An event of such a type waits,
+    /// blocking its key, until a process handles or ignores the type. Use this method when you remove a handler, or to
+    /// unblock keys after a rollback. It also lets you skip one version of a type while handling another; otherwise the
+    /// unhandled version is dead-lettered.
     ///
-    /// A lone node and a [broadcast](Self::broadcast) service remember only the types of their current
-    /// version, so they skip events of a removed type without this.
+    /// A standalone node and a [broadcast](Self::broadcast) service remember only the types of their current version,
+    /// so they skip events of a removed type automatically.
     ///
-    /// It does not subscribe to a topic. A type that also has a handler is a
+    /// It does not subscribe to a topic. Ignoring a type that also has a handler fails with
     /// [`PlanError::HandledAndIgnored`](crate::service::PlanError::HandledAndIgnored).
     #[must_use]
     pub fn ignore(mut self, event_type: &'static str) -> Self {
@@ -357,17 +362,17 @@ impl<S: 'static> Plan<S> {
         self
     }
 
-    /// Acknowledges the events of a type in one topic or pattern without a handler. Use this if two topics of the
-    /// service have different events with the same wire name, and the service handles only one of them.
+    /// Acknowledges events of a type in one topic or pattern without handling them. Use this if two of the service's
+    /// topics carry different events with the same wire name, and the service handles only one of them.
     ///
-    /// It has no effect in the topic from which a handler takes the type.
+    /// It has no effect on a topic where a handler receives the type.
     #[must_use]
     pub fn ignore_in(mut self, topic: &'static str, event_type: &'static str) -> Self {
         self.erased.ignored_in.push((topic, event_type));
         self
     }
 
-    /// Limits the handlers of the whole group, across all its processes. Default: no limit.
+    /// Limits the service's concurrency or rate, across all its processes. Default: no limit.
     ///
     /// If there are several limits, or versions of the service with different limits, the strictest
     /// one applies. With `[broker]` or [`broadcast`](Self::broadcast), it applies to each process.
@@ -386,35 +391,34 @@ impl<S: 'static> Plan<S> {
         self
     }
 
-    /// As [`limit`](Self::limit), for each tenant separately. A tenant at its limit holds up no other.
+    /// Like [`limit`](Self::limit), but per tenant. A tenant at its limit never blocks the others.
     ///
-    /// The tenant of an event is its key up to the first `separator`: `acme` for the key `acme:17`. A
-    /// key without the separator is its own tenant, and events without a key share one. Two different
-    /// separators are a [`PlanError::TwoSeparators`](crate::service::PlanError::TwoSeparators).
+    /// An event's tenant is its key up to the first `separator`: `acme` for the key `acme:17`. A key without the
+    /// separator is its own tenant, and events without a key share one. Two different separators fail with
+    /// [`PlanError::TwoSeparators`](crate::service::PlanError::TwoSeparators).
     #[must_use]
     pub fn limit_per_key_prefix(mut self, separator: char, limit: impl Into<Limit>) -> Self {
         self.erased.tenant_limits.push((separator, limit.into()));
         self
     }
 
-    /// Size and wait of the batches for [`Batch`](crate::batch::Batch) handlers. Default: 64 events, and
-    /// no wait.
+    /// Sets the batch size and wait time for [`Batch`](crate::batch::Batch) handlers. Default: 64 events, and no wait.
     ///
-    /// A batch starts when `size` events are ready, or when its oldest event has waited for `wait`.
-    /// It ends earlier at 1 MiB of events. An event that has failed before is handled alone.
+    /// A batch starts when `size` events are ready, or when its oldest event has waited for `wait`. A batch is also
+    /// capped at 1 MiB of events. An event that has failed before is handled alone.
     ///
-    /// `size` is 1 to 1,024, `wait` is at most an hour, and the plan needs a `Batch` handler.
-    /// Otherwise the node does not start, with a [`PlanError`](crate::service::PlanError).
+    /// `size` is 1 to 1,024, `wait` is at most an hour, and the plan needs a `Batch` handler. Otherwise the node fails
+    /// to start with a [`PlanError`](crate::service::PlanError).
     #[must_use]
     pub const fn batch(mut self, size: usize, wait: Duration) -> Self {
         self.erased.batching = Some(Batching { size, wait });
         self
     }
 
-    /// Runs a task beside the workers, such as a poller or a cache refresh.
+    /// Runs a task alongside the workers, such as a poller or a cache refresh.
     ///
     /// Tasks start before the workers and are supervised like them. An error or a panic is a crash,
-    /// after which the task restarts with a back-off of at most 10 s, if `restart` allows it.
+    /// after which the task restarts with a backoff of at most 10 s, if `restart` allows it.
     /// The task's future is dropped at an await point when the service stops or the
     /// strategy restarts the task.
     ///
@@ -457,11 +461,11 @@ impl<S: 'static> Plan<S> {
 
     /// Runs a plain ractor actor as a supervised child, one in each process. See [`actor`](crate::actor).
     ///
-    /// `new_actor` returns the actor and its start arguments, and runs for each incarnation. `name` appears in
+    /// `new_actor` returns the actor and its start arguments, and runs on every start and restart. `name` appears in
     /// `tidings service tree`. Handlers find the actor by its type, so a plan can have one actor of each type.
     ///
-    /// After a crash during a call, the actor restarts at once. After any other crash it restarts with a back-off of at
-    /// most 10 s. On shutdown it stops after the workers, and has 5 s to run `post_stop`.
+    /// After a crash during a call, the actor restarts at once. After any other crash it restarts with a backoff of at
+    /// most 10 s. On shutdown it stops after the workers, and is given 5 s to run `post_stop`.
     #[must_use]
     pub fn actor<A: ractor::Actor>(
         mut self,
@@ -478,22 +482,22 @@ impl<S: 'static> Plan<S> {
         self
     }
 
-    /// Which other actors, tasks and workers restart when one crashes. Default: none.
+    /// Sets the supervision strategy: which other actors, tasks and workers restart when one crashes. Default: none.
     ///
-    /// Their order is: actors and then tasks as in the plan, then workers. A worker finishes its
-    /// running event before it restarts.
+    /// Children are ordered actors first, then tasks, each in plan order, then workers. A worker finishes its current
+    /// event before it restarts.
     #[must_use]
     pub const fn strategy(mut self, strategy: Strategy) -> Self {
         self.erased.strategy = strategy;
         self
     }
 
-    /// Ends the process with [`Error::Service`](crate::error::Error::Service) at the next crash of a constructor
-    /// or a task that has kept crashing for `limit`. With zero, the first crash ends it. Crashes of handlers never
-    /// count, because they are failed attempts of their events.
+    /// Exits the process with [`Error::Service`](crate::error::Error::Service) when a constructor or task crashes again
+    /// after crash-looping for `limit`. With zero, the first crash exits. Handler crashes never count, because they are
+    /// failed attempts at an event.
     ///
-    /// Default: restart for ever. Choose escalation if a new process can help, for example because it reads
-    /// a new password. On a node, it also ends the other services and the node's part in the cluster.
+    /// Default: restart forever. Escalate if a new process could help, for example because it reads a new password. On
+    /// a node, this also stops the other services and takes the node out of the cluster.
     #[must_use]
     pub const fn escalate_after(mut self, limit: Duration) -> Self {
         self.erased.escalate_after = Some(limit);
@@ -503,17 +507,17 @@ impl<S: 'static> Plan<S> {
     /// Gives each process its own subscription, so that it receives every event: for read models in
     /// files. By default, processes share one subscription and each event goes to one of them.
     ///
-    /// The other services of a process take no events until its broadcast services have caught up.
+    /// The other services in a process receive no events until its broadcast services have caught up.
     #[must_use]
     pub const fn broadcast(mut self) -> Self {
         self.erased.is_broadcast = true;
         self
     }
 
-    /// Like [`broadcast`](Self::broadcast), and starts again from the first retained event whenever
-    /// the process starts: for caches in memory. Dead letters of the previous start are deleted.
+    /// Like [`broadcast`](Self::broadcast), but replays from the first retained event whenever the process starts. Use
+    /// it for in-memory caches. Dead letters from the previous run are deleted.
     ///
-    /// A worker that restarts gets no replay, so keep the cache outside the service value.
+    /// A worker restart does not trigger a replay, so keep the cache outside the service value.
     #[must_use]
     pub const fn replay_on_start(mut self) -> Self {
         self.erased.is_broadcast = true;
@@ -521,7 +525,7 @@ impl<S: 'static> Plan<S> {
         self
     }
 
-    /// Lets a new group start after the newest event instead of at the oldest.
+    /// Starts a new service after the newest event instead of at the oldest.
     #[must_use]
     pub const fn from_now(mut self) -> Self {
         self.erased.start = GroupStart::Now;

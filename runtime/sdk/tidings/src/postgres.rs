@@ -1,4 +1,4 @@
-//! The inbox and the outbox of a service that owns a PostgreSQL database.
+//! A transactional inbox and outbox for a service that owns a PostgreSQL database.
 //!
 //! A service with a [database](crate::plan::Plan::database) runs each handler in a transaction that takes effect once.
 //! [`Publisher::publish_within`](crate::publish::Publisher::publish_within) publishes with a transaction of your own.
@@ -22,6 +22,6 @@ pub use pool::{Isolation, Postgres};
 pub use transaction::Transaction;
 pub use {deadpool_postgres, tokio_postgres};
 
-/// The SQL that creates the tables of the outbox and the inbox. Running it again changes nothing.
-/// `tidings bridge outbox-sql` prints it, for your migration tool.
+/// The SQL that creates the outbox and inbox tables. It is idempotent. `tidings bridge outbox-sql` prints it, for your
+/// migration tool.
 pub const SCHEMA: &str = include_str!("postgres/schema.sql");

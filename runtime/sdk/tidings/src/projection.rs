@@ -1,8 +1,7 @@
 //! Projections: tables that a service derives from events, stored in a redb file.
 //!
-//! One transaction stores the changes of a batch together with the sources and ids of its events, and is on disk
-//! before the batch is acked. So a redelivered event changes nothing twice, and a crash between
-//! commit and ack loses nothing.
+//! One transaction stores the changes of a batch together with the sources and IDs of its events, and is on disk before
+//! the batch is acked. So a redelivered event is never applied twice, and a crash between commit and ack loses nothing.
 //!
 //! ```
 //! use tidings::prelude::*;
@@ -54,9 +53,9 @@
 //! A projection is some milliseconds behind its topics. A route that has to read its own write waits
 //! with [`Publisher::wait_for`](crate::publish::Publisher::wait_for).
 //!
-//! A rebuilt projection has only the retained events, and its handlers run again with all their effects. To rebuild
-//! it, stop the node, move the file away, start the node, and move the group to
-//! the start of its topics: `tidings service seek SERVICE --topic TOPIC --to start`.
+//! A rebuilt projection has only the retained events, and its handlers run again with all their effects. To rebuild it,
+//! stop the node, move the file away, start the node, and rewind the service to the start of its topics:
+//! `tidings service seek SERVICE --topic TOPIC --to start`.
 
 use std::fmt;
 use std::fs::create_dir_all;
@@ -94,10 +93,10 @@ const _: () = assert!(
 
 /// Tables in a redb file. Cheap to clone; all clones share the file.
 ///
-/// It remembers the ids of the last million events or more, and applies events with the same topic, id and
-/// header `source` once. An event that a handler emits again after a seek is applied again, unless the handler
-/// has chosen its id.
-/// The tables `seen` and `seen_before` hold these ids, and `seen_in` their cluster; all other names are free.
+/// It remembers the IDs of the last million events or more, and applies events with the same topic, ID and header
+/// `source` once. An event that a handler emits again after a seek is applied again, unless the handler sets its ID
+/// explicitly. The tables `seen` and `seen_before` hold these IDs, and `seen_in` their cluster; all other names are
+/// free.
 #[derive(Clone)]
 pub struct Projection {
     file: Arc<Path>,
@@ -108,8 +107,7 @@ pub struct Projection {
 
 type CreateTable = fn(&WriteTransaction, &str) -> Result<(), TableError>;
 
-const REBUILD: &str =
-    "keep the file; the documentation of `tidings::projection` says how to rebuild it";
+const REBUILD: &str = "keep the file; see the `tidings::projection` docs for how to rebuild it";
 
 /// Why a projection cannot be read or changed.
 #[derive(Debug, Error)]
@@ -120,23 +118,23 @@ pub enum Error {
     Corrupted {
         /// The projection's file.
         file: PathBuf,
-        /// The error of redb.
+        /// The redb error.
         cause: redb::Error,
     },
     /// Another version of redb or of the service wrote the file.
-    #[error("projection {} has another version: {cause}; {REBUILD}", file.display())]
+    #[error("projection {} was written by another version: {cause}; {REBUILD}", file.display())]
     OtherVersion {
         /// The projection's file.
         file: PathBuf,
-        /// The error of redb.
+        /// The redb error.
         cause: redb::Error,
     },
-    /// The file was kept over a restore or a recovery, so it may have events that are undone.
-    #[error("projection {} has the events of another cluster, {cluster}; {REBUILD}", file.display())]
+    /// The file predates a restore or a recovery, so it may contain events that were rolled back.
+    #[error("projection {} contains events from another cluster, {cluster}; {REBUILD}", file.display())]
     OtherCluster {
         /// The projection's file.
         file: PathBuf,
-        /// The id of the cluster whose events it has.
+        /// The ID of the cluster whose events it has.
         cluster: String,
     },
     /// An I/O error, or a table that does not exist. Nothing was changed.
@@ -144,7 +142,7 @@ pub enum Error {
     Storage {
         /// The projection's file.
         file: PathBuf,
-        /// The error of redb.
+        /// The redb error.
         cause: redb::Error,
     },
 }
@@ -170,9 +168,8 @@ impl Projection {
 
     /// Opens the file and checks all of it. Blocks the thread.
     ///
-    /// Optional. In [`Node::service_with`](crate::node::Node::service_with) a corrupted file then keeps
-    /// the workers from starting, and the events wait. Otherwise each event fails until it is a dead
-    /// letter.
+    /// Calling this is optional. In [`Node::service_with`](crate::node::Node::service_with) a corrupted file then keeps
+    /// the workers from starting, and the events wait. Otherwise each event fails until it is a dead letter.
     ///
     /// # Errors
     /// [`Error::Corrupted`] if the file fails its check, [`Error::OtherVersion`] if its format or its
@@ -187,10 +184,10 @@ impl Projection {
 
     /// Passes the events of a batch that were not applied before to `write`, in one transaction.
     ///
-    /// The handler returns the result. With `Ok` all changes are on disk, with an error none is.
+    /// The handler should return the result. On `Ok`, all changes are on disk; on an error, none are.
     ///
     /// # Errors
-    /// The failure of `write`, or an [`Error`](enum@Error) of the file as a failure that is retried.
+    /// The failure of `write`, or a file [`Error`](enum@Error) as a retryable failure.
     pub async fn apply<E: Send + 'static>(
         &self,
         batch: Batch<E>,
@@ -220,7 +217,7 @@ impl Projection {
     /// Reads a snapshot of the tables. Blocks the thread while it reads from disk.
     ///
     /// # Errors
-    /// The errors of [`open`](Self::open), and [`Error::Storage`] if `read` fails.
+    /// The same errors as [`open`](Self::open), and [`Error::Storage`] if `read` fails.
     pub fn read<T>(
         &self,
         read: impl FnOnce(&ReadTransaction) -> Result<T, redb::Error>,
@@ -398,7 +395,10 @@ mod tests {
         let changed = TableDefinition::<'static, u64, u64>::new("words");
         let error = Projection::at(&file).table(changed).open().unwrap_err();
         assert!(matches!(error, Error::OtherVersion { .. }), "{error}");
-        assert!(error.to_string().contains("words.redb has another version: "), "{error}");
+        assert!(
+            error.to_string().contains("words.redb was written by another version: "),
+            "{error}"
+        );
 
         let good = read(&file).unwrap();
         let mut altered = good.clone();

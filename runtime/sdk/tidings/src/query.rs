@@ -1,4 +1,4 @@
-//! Reads the states and the entries of a stateful service, so that a route or another service can answer from them.
+//! Queries a stateful service's state and map entries, from a route or from another service.
 
 mod entries;
 mod keys;
@@ -19,16 +19,16 @@ pub use entries::{KeyReader, MapReader};
 pub use keys::StateList;
 pub use tidings_actors::cluster::ReadStateError;
 
-/// Why a query of a [`Publisher`] has no result.
+/// Why a [`Publisher`] query failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum StateError {
-    /// No leader has answered for 5 s, the service is not stateful, or the credential of this instance does not name it.
+    /// No leader has answered for 5 s, the service is not stateful, or this instance's credential does not name it.
     #[error("the state of {service} cannot be read: {source}")]
     Read {
         /// The service's name.
         service: &'static str,
-        /// Why the read has failed.
+        /// Why the read failed.
         source: ReadStateError,
     },
     /// The stored state does not fit the type of this process.
@@ -51,8 +51,8 @@ pub enum StateError {
         /// The entry, and why it does not fit.
         source: UnreadableEntry,
     },
-    /// A range [with the state](crate::map::MapRange::with_state) needs several reads, and the entries of the key have
-    /// changed between them, again and again.
+    /// A range [with the state](crate::map::MapRange::with_state) needs several reads, and the entries of the key kept
+    /// changing between them.
     #[error(
         "the entries of key {key:?} of {service} keep changing while they are read; ask for at most 1,000 \
          entries and 256 KiB together with the state"
@@ -69,12 +69,12 @@ impl Publisher {
     /// The state of a key in a stateful service, or `None` if the key has none. It includes every change that
     /// was committed before the call, whichever node or instance is asked. A handler may call it too.
     ///
-    /// An event that is published is not handled yet. To read your own writes, first [wait for](Self::wait_for) the
+    /// A published event may not have been handled yet. To read your own writes, first [wait for](Self::wait_for) the
     /// event, or let its handler reply to [`ask`](Self::ask).
     ///
     /// # Errors
-    /// - [`StateError::Read`] if no leader answers for 5 s, if the service is not stateful, or if the credential of
-    ///   this instance does not name the service.
+    /// - [`StateError::Read`] if no leader answers for 5 s, if the service is not stateful, or if this instance's
+    ///   credential does not name the service.
     /// - [`StateError::Unreadable`] if the state has a newer version or cannot be decoded.
     pub async fn state<S: Service + Stateful>(
         &self,

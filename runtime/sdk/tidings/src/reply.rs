@@ -55,13 +55,13 @@ use tidings_types::ticket::{self, VOID_TICKET};
 
 use crate::codec::DecodeError;
 
-/// The name of an open request whose reply has the type `T`. It comes from [`Cx::ticket`](crate::cx::Cx::ticket), and
+/// A reply token for an open request whose reply has type `T`. It comes from [`Cx::ticket`](crate::cx::Cx::ticket), and
 /// [`Cx::reply_to`](crate::cx::Cx::reply_to) answers it.
 ///
-/// It fits into an event or a state, where it is a JSON string that services in all languages take. It is no secret,
-/// because only the services that were named for it can answer.
+/// You can put it in an event or a state, where it is a JSON string that services in every language accept. It is not a
+/// secret, because only the services that it names can answer it.
 ///
-/// The ticket of an event for which nobody has asked is *void*, and so is the default. An answer to it does nothing.
+/// If nobody asked for a reply, the ticket is *void*, as is the default ticket. Answering a void ticket does nothing.
 pub struct Ticket<T> {
     /// `None` if it is void.
     pub(crate) request: Option<ticket::Ticket>,
@@ -73,12 +73,12 @@ impl<T> Ticket<T> {
         Self { request, reply: PhantomData }
     }
 
-    /// Whether nobody has asked.
+    /// Whether the ticket is void, meaning that nobody asked for a reply.
     pub const fn is_void(&self) -> bool {
         self.request.is_none()
     }
 
-    /// The time at which its request expires; `None` if it is void, or its text names no time.
+    /// The time at which its request expires; `None` if it is void, or its string contains no time.
     pub fn deadline(&self) -> Option<SystemTime> {
         SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(self.request?.deadline_ms?))
     }
@@ -162,7 +162,7 @@ impl<T> JsonSchema for Ticket<T> {
 pub enum Reply<T> {
     /// The reply.
     Now(T),
-    /// The request stays open until this ticket of it is answered or expires.
+    /// The request stays open until this ticket is answered or expires.
     Later(Ticket<T>),
 }
 
@@ -172,6 +172,6 @@ pub enum ReplyStatus {
     /// The reply is committed if the handler call succeeds. It reaches the caller unless the ticket is void, has an
     /// earlier answer, or expires before that commit.
     Sent,
-    /// The deadline of the ticket has passed, so the reply is dropped. The other work of the handler still counts.
+    /// The ticket's deadline has passed, so the reply is dropped. The handler's other work is still committed.
     Expired,
 }

@@ -1,11 +1,11 @@
-//! The number of attempts of an event, and the delays between them.
+//! Retry policies: how many attempts an event gets, and the delays between them.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tidings_core::retry::RetryPolicy;
 
-/// Retry with exponential back-off, for [`HandlerExt::retry`](crate::handler::HandlerExt::retry).
+/// Retry with exponential backoff, for [`HandlerExt::retry`](crate::handler::HandlerExt::retry).
 ///
 /// ```
 /// # use tidings::prelude::*;
@@ -21,9 +21,9 @@ pub struct Retry {
 }
 
 impl Retry {
-    /// A policy with exponential back-off. The limit of the delay doubles from the first to the last value. Each delay
-    /// is random between zero and its limit, so half of it on average (full jitter). Thus events that failed together
-    /// are not retried together.
+    /// A policy with exponential backoff. The delay cap doubles from the start of the range to its end. Each delay is
+    /// random between zero and the cap (full jitter), so events that failed together are not retried together. On
+    /// average, a delay is half the cap.
     ///
     /// # Panics
     /// If the range is empty.

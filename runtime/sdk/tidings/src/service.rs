@@ -1,4 +1,4 @@
-//! The `Service` trait, and the checks of a service's plan.
+//! The `Service` trait and plan validation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,12 +28,11 @@ use crate::planned_workflow::add_handlers;
 use crate::service_handler::{Lifecycle, new_handler};
 use tidings_actors::service::headers;
 
-/// A microservice: a supervised actor group with its subscriptions, workers and handlers.
+/// A microservice: a group of supervised actors, with its subscriptions, workers and handlers.
 ///
-/// **`self` belongs to a worker, not to a key.** Each worker is an actor with its own value of the
-/// service, and the events of one key go to any worker of any process. So keep clients and
-/// connection pools in `self`, but never state about a key: the next event of that key would not find
-/// it. A restart of the worker also creates a new value. For such state, make the service
+/// **`self` belongs to a worker, not to a key.** Each worker is an actor with its own service value, and a key's events
+/// can go to any worker in any process. So keep clients and connection pools in `self`, but never per-key state: the
+/// key's next event would not find it. A worker restart also creates a new value. For per-key state, make the service
 /// [`Stateful`](crate::state::Stateful).
 ///
 /// ```
@@ -77,12 +76,11 @@ pub trait Service: Sized + Send + 'static {
     /// Configures event types, workers and failure handling.
     fn plan(plan: Plan<Self>) -> Plan<Self>;
 
-    /// Runs in each worker after its last event, when the node shuts down or the service is restarted:
-    /// for example, to close a connection. It is cancelled after 5 s, or when a shutdown has used up
-    /// `node.drain_timeout`.
+    /// Runs in each worker after its last event, when the node shuts down or the service is restarted: for example, to
+    /// close a connection. It is cancelled after 5 s, or when a shutdown reaches `node.drain_timeout`.
     ///
-    /// It does not run after a panic, a timeout or the end of the process, so nothing may depend on it
-    /// that must not be lost. By default it does nothing.
+    /// It does not run after a panic, a timeout or a process exit, so don't rely on it to save anything that must not
+    /// be lost. The default does nothing.
     fn stop(&mut self) -> impl Future<Output = ()> + Send {
         async {}
     }
@@ -92,7 +90,7 @@ pub trait Service: Sized + Send + 'static {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum PlanError {
-    /// The name of the service is invalid.
+    /// The service name is invalid.
     #[error("service {service:?}: {source}")]
     Name {
         /// The invalid name.
@@ -100,7 +98,7 @@ pub enum PlanError {
         /// Why it is invalid.
         source: BadName,
     },
-    /// The name of a topic is invalid.
+    /// A topic name is invalid.
     #[error("service {service}: topic {topic:?}: {source}")]
     Topic {
         /// Name of the service.
@@ -110,13 +108,13 @@ pub enum PlanError {
         /// Why it is invalid.
         source: BadName,
     },
-    /// The plan has no event type.
+    /// The plan handles no event types.
     #[error("service {service}: plan has no event type; add a handler with `.on(Self::method)`")]
     NoEvents {
         /// Name of the service.
         service: &'static str,
     },
-    /// An event type has two handlers, or two reactions to its dead letters.
+    /// An event type has two handlers, or two dead-letter reactions.
     #[error("service {service}: plan names {event_type} twice")]
     Twice {
         /// Name of the service.
@@ -153,7 +151,7 @@ pub enum PlanError {
     TaskTwice {
         /// Name of the service.
         service: &'static str,
-        /// Name of the tasks.
+        /// The duplicate task name.
         task: &'static str,
     },
     /// Two actors have the same name or the same type.
@@ -175,7 +173,7 @@ pub enum PlanError {
         n_tasks: usize,
     },
     /// The number of workers is out of bounds.
-    #[error("service {service}: {workers} workers; allowed are 1 to {GROUP_WORKERS_MAX}")]
+    #[error("service {service}: {workers} workers; the range is 1 to {GROUP_WORKERS_MAX}")]
     Workers {
         /// Name of the service.
         service: &'static str,
@@ -190,7 +188,7 @@ pub enum PlanError {
         /// The event type.
         event_type: &'static str,
     },
-    /// No event can have the type that the plan ignores.
+    /// The plan ignores a type name that no event can have.
     #[error(
         "service {service}: ignored type {event_type:?} must have 1 to {ID_BYTES_MAX} bytes, and cannot be `*`"
     )]
@@ -210,7 +208,7 @@ pub enum PlanError {
     },
     /// A limit is zero, so no event could start.
     #[error(
-        "service {service}: {method} has {setting}(0), so no event could start; the least is 1"
+        "service {service}: {method} has {setting}(0), so no event could start; the minimum is 1"
     )]
     ZeroLimit {
         /// Name of the service.
@@ -220,7 +218,7 @@ pub enum PlanError {
         /// `concurrency`, `per_second`, `per_minute` or `per_hour`.
         setting: &'static str,
     },
-    /// The limits per key prefix do not agree on where a prefix ends.
+    /// The per-prefix limits use different separators.
     #[error(
         "service {service}: key prefixes end at {first:?} and at {second:?}; use one separator"
     )]
@@ -232,15 +230,15 @@ pub enum PlanError {
         /// The other separator.
         second: char,
     },
-    /// The size of batches is out of bounds.
-    #[error("service {service}: batches of {size} events; allowed are 1 to {DELIVERY_EVENTS_MAX}")]
+    /// The batch size is out of bounds.
+    #[error("service {service}: batches of {size} events; the range is 1 to {DELIVERY_EVENTS_MAX}")]
     BatchSize {
         /// Name of the service.
         service: &'static str,
         /// The size in the plan.
         size: usize,
     },
-    /// Batches wait too long.
+    /// The batch wait is too long.
     #[error("service {service}: a batch wait of {wait:?} exceeds the limit of {BATCH_WAIT_MAX:?}")]
     BatchWait {
         /// Name of the service.
@@ -248,7 +246,7 @@ pub enum PlanError {
         /// The wait in the plan.
         wait: Duration,
     },
-    /// The plan sets the size of batches, but no handler takes them.
+    /// The plan sets a batch size, but has no batch handler.
     #[error(
         "service {service}: plan has `.batch(…)` and no batch handler; add one that takes `Batch<E>`"
     )]
@@ -256,7 +254,7 @@ pub enum PlanError {
         /// Name of the service.
         service: &'static str,
     },
-    /// A handler takes no state, although another handler does.
+    /// One handler takes state, but another does not.
     #[error(
         "service {service}: the handler of {event_type} must be `async fn name(&mut self, state: &mut State, \
          event: E, cx: &mut StateCx)`, because the service is stateful"
@@ -275,12 +273,12 @@ pub enum PlanError {
         /// Name of the service.
         service: &'static str,
     },
-    /// The service has a database, and something that does not fit one transaction for each event.
+    /// The plan combines a database with something that cannot run as one transaction per event.
     #[error("service {service}: a service with a database cannot have {conflict}")]
     BesideDatabase {
         /// Name of the service.
         service: &'static str,
-        /// The other part of the plan, with the reason.
+        /// The conflicting part of the plan, and why it conflicts.
         conflict: &'static str,
     },
     /// A stateful service has `broadcast` or `replay_on_start` in its plan.
@@ -299,7 +297,7 @@ pub enum PlanError {
         /// The mistake and its fix.
         reason: String,
     },
-    /// A schedule has an invalid name, expression or zone, or the service cannot have it.
+    /// A schedule has an invalid name, expression or zone, or the service does not support schedules.
     #[error("service {service}: {reason}")]
     Schedule {
         /// Name of the service.
@@ -310,7 +308,7 @@ pub enum PlanError {
 }
 
 impl PlanError {
-    /// Whether another start can succeed: never, because the plan is fixed in the code.
+    /// Whether starting again can succeed. It never can, because the plan is fixed in the code.
     pub const fn retry(&self) -> RetryClass {
         RetryClass::Never
     }

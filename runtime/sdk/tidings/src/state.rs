@@ -1,8 +1,8 @@
-//! Keyed state: a service whose handlers get the state of their event's key, like an actor for each key.
+//! Keyed state: each handler receives the state of its event's key, like one actor per key.
 //!
-//! **The new state, the timers, the emitted events and the ack are committed together or not at all.** So each
-//! stored event changes the state exactly once, whichever process is killed. Handlers and their external
-//! effects still run *at least* once.
+//! **The new state, the timers, the emitted events and the ack are committed together or not at all.** So each stored
+//! event changes the state exactly once, even if a process is killed. Handlers and their external effects still run *at
+//! least* once.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,13 +15,13 @@ use crate::stored::{Format, Kind, decode_all_fields};
 
 pub use crate::stored::UnreadableState;
 
-/// A service that keeps a state for each key. Each of its handlers has this signature:
+/// A service that keeps state for each key. Each of its handlers has this signature:
 ///
 /// ```text
 /// async fn name(&mut self, state: &mut Self::State, event: E, cx: &mut StateCx) -> Handled
 /// ```
 ///
-/// A handler that needs no timers and deletes no state may take a plain `&mut Cx`.
+/// A handler that does not set timers or delete the state may take a plain `&mut Cx`.
 ///
 /// ```
 /// # use tidings::prelude::*;
@@ -84,18 +84,18 @@ pub trait Stateful: Sized + Send + 'static {
     /// The state of one key. It is stored as JSON, under the rules of [`Json::encode`](crate::codec::Json::encode).
     type State: Default + Serialize + DeserializeOwned + Send + 'static;
 
-    /// The version of [`Self::State`], which is stored with each state. Raise it when you rename, remove or
-    /// convert a field. A new field with a default needs no new version: an older process writes it back as it was,
-    /// and logs a warning, so you can roll back. A key waits if its state has an unknown field while another field
-    /// gets its default, as after a rename, or if the unknown field is in a list.
+    /// The version of [`Self::State`], which is stored with each state. Increment it when you rename, remove or convert
+    /// a field. A new field with a default does not need a new version: an older process writes it back as it was, and
+    /// logs a warning, so you can roll back. A key waits if its state has an unknown field while another field gets its
+    /// default, as after a rename, or if the unknown field is in a list.
     ///
-    /// A process never handles an event whose key has a newer version. The event is retried, without using an
+    /// A process never handles an event whose key has a newer version. The event is retried, without using up an
     /// attempt, until a newer process gets it.
     const VERSION: u32 = 1;
 
-    /// Decodes the JSON of a state that has an older `version`. By default it is decoded as the current type,
-    /// which is enough for new fields with `#[serde(default)]`, and fails if a field would be lost. The state is
-    /// stored with the new version once a handler changes it, so a key that was only read survives a rollback.
+    /// Decodes a state that was stored as JSON with an older `version`. By default it is decoded as the current type,
+    /// which is enough for new fields with `#[serde(default)]`, and fails if a field would be lost. The state is stored
+    /// with the new version once a handler changes it, so a key that was only read survives a rollback.
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -121,8 +121,8 @@ pub trait Stateful: Sized + Send + 'static {
     /// ```
     ///
     /// # Errors
-    /// If the state cannot be decoded; a panic counts the same. It is then never overwritten: the events of its key are retried, without
-    /// using an attempt, until a deploy or `tidings state set` has repaired it.
+    /// If the state cannot be decoded; a panic counts the same. The state is then never overwritten: the key's events
+    /// are retried, without using up an attempt, until a deploy or `tidings state set` repairs it.
     fn upgrade(version: u32, json: &[u8]) -> Result<Self::State, Failure> {
         let known = Self::VERSION;
         decode_all_fields(json).map_err(|reason| {
@@ -139,20 +139,20 @@ pub(crate) fn format_of<S: Stateful>() -> Format<S::State> {
     Format { kind: Kind::State, version: S::VERSION, upgrade: S::upgrade }
 }
 
-/// The event of a timer that is due. A stateful service that [sets timers](crate::cx::StateCx::set_timer) has one
+/// The event delivered when a timer fires. A stateful service that [sets timers](crate::cx::StateCx::set_timer) has one
 /// handler for all of them:
 ///
 /// ```text
 /// async fn timer(&mut self, state: &mut Self::State, timer: Timer, cx: &mut StateCx) -> Handled
 /// ```
 ///
-/// It is an ordinary event of its key in the topic `tidings.timers.SERVICE`: it follows the events that were stored
+/// It is an ordinary event for its key in the topic `tidings.timers.SERVICE`: it follows the events that were stored
 /// before it fired. By default it is retried for a day, and then pauses its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timer(pub(crate) FiredTimer);
 
 impl Timer {
-    /// The name under which it was set.
+    /// The timer's name.
     pub fn name(&self) -> &str {
         &self.0.name
     }
@@ -162,7 +162,7 @@ impl Timer {
         &self.0.key
     }
 
-    /// The time for which it was set. Its handler never starts earlier.
+    /// When the timer was due. Its handler never starts earlier.
     pub fn due(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_millis(self.0.due_ms)
     }

@@ -56,20 +56,21 @@
 //!
 //! # Rules
 //!
-//! - **A result is found by the name of its step.** So the code between the steps is free, and a deploy can add, remove
-//!   and reorder steps. In a loop, give each turn its own name, such as `format!("page-{n}")`.
-//! - **A call can still run twice,** if its process crashes before the commit. So it gets an idempotency key, which is the
-//!   same at each attempt. Pass it to the system that you call.
-//! - **Only the result is kept.** Let the call return its findings, and change the state or emit events after the step.
-//!   Doing either inside a step does not compile, and a write to a map or the inbox transaction fails the attempt.
-//! - **A finished step renews the attempts** of its event. The timeout of the handler covers all steps of one attempt.
+//! - **Results are looked up by step name.** The code between steps is unrestricted, and a deploy can add, remove and
+//!   reorder steps. In a loop, give each iteration its own name, such as `format!("page-{n}")`.
+//! - **A call can still run twice,** if its process crashes before the commit. It therefore receives an idempotency
+//!   key, which is the same on every attempt. Pass it to the system that you call.
+//! - **Only the result is kept.** Return what you need from the call, and change the state or emit events after the
+//!   step. Doing either inside a step does not compile, and a write to a map or the inbox transaction fails the
+//!   attempt.
+//! - **A finished step resets its event's attempt budget.** The handler's timeout covers all steps in one attempt.
 //! - Steps end with the ack. To wait for hours or for a person, use a [workflow](crate::workflow).
-//! - Handlers of batches and reactions to dead letters have no steps.
+//! - Batch handlers and dead-letter reactions cannot use steps.
 //!
 //! # Borrowed keys, and calls with several statements
 //!
-//! The key is a `String`. An async closure can lend it, and can use `?`. Its last line then names the type of the error
-//! with `Handled::Ok`.
+//! The key is a `String`. An async closure can lend it, and can use `?`. Its last line then names the error type with
+//! `Handled::Ok`.
 //!
 //! ```
 //! # use tidings::prelude::*;
@@ -177,10 +178,10 @@
 //! - A name does not have 1 to 128 bytes, or one attempt uses it twice.
 //! - The event would have more than 1,000 steps.
 //! - A step was recorded with another [input](Step::input), or its recorded result does not fit its type.
-//! - A result does not round-trip through JSON or exceeds 1 MiB. The call has then
-//!   had its effect, and the error says so.
+//! - A result does not round-trip through JSON or exceeds 1 MiB. The call's side effect has already happened, and the
+//!   error says so.
 //!
-//! If the cluster cannot take a step now, the attempt fails without being counted.
+//! If the cluster cannot record a step right now, the attempt fails without being counted.
 
 pub(crate) mod call;
 pub(crate) mod replay;
@@ -201,7 +202,7 @@ use crate::codec::to_json;
 use crate::failure::Handled;
 use crate::step::run::{PlannedStep, StepFn, StepOptions};
 
-/// A step of a handler, from [`Cx::step`](crate::cx::Cx::step). Its output is the recorded result.
+/// A durable step in a handler, from [`Cx::step`](crate::cx::Cx::step). Its output is the recorded result.
 ///
 /// It borrows the context, so it cannot outlive its handler. Dropping it cancels its call.
 ///
@@ -219,10 +220,10 @@ impl<'a, T> Step<'a, T> {
         Self { planned: Some((planned, call)), running: None }
     }
 
-    /// Ties the result to the arguments of the call, of which a hash is recorded.
+    /// Ties the result to the call's arguments by recording a hash of them.
     ///
-    /// If a later attempt has another input, for example after a deploy or an edit of the payload, the event becomes a
-    /// dead letter. Without an input, that attempt would get a result that belongs to other arguments.
+    /// If a later attempt has a different input, for example after a deploy or an edit of the payload, the event
+    /// becomes a dead letter. Without an input, that attempt would get a result that belongs to other arguments.
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -236,7 +237,7 @@ impl<'a, T> Step<'a, T> {
     /// # }
     /// ```
     ///
-    /// The input is compared as JSON, so the order of a `HashSet` would count.
+    /// The input is compared as JSON, so the order of a `HashSet` would matter.
     pub fn input(mut self, input: &(impl Serialize + ?Sized)) -> Self {
         self.options().input_hash = Some(to_json(&input).map(|json| input_hash(&json)));
         self

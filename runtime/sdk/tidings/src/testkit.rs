@@ -1,8 +1,8 @@
 //! Runs services in a test.
 //!
-//! - `TestNode` is a whole node in the process of the test, with a disk in memory and a paused clock. It needs the
-//!   feature `server`.
-//! - [`TestServer`] starts the binary `tidings`, and runs the services as an instance. It is for programs without that
+//! - `TestNode` is a whole node inside the test process, with an in-memory disk and a paused clock. It needs the
+//!   `server` feature.
+//! - [`TestServer`] starts the `tidings` binary, and runs the services as an instance. It is for programs without that
 //!   feature.
 
 mod builder;

@@ -1,13 +1,13 @@
-//! The event of a cron schedule.
+//! The event delivered when a cron schedule fires.
 
 use std::time::{Duration, SystemTime};
 
 use tidings_types::cron::TickData;
 
-/// A due time of a schedule that [`Plan::cron`](crate::plan::Plan::cron) has declared.
+/// One firing of a schedule declared with [`Plan::cron`](crate::plan::Plan::cron).
 ///
 /// It is an ordinary event in the topic `tidings.schedules.SERVICE`, whose key is the name of its schedule. It is
-/// retried and becomes a dead letter as the plan says.
+/// retried and dead-lettered according to the plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tick(pub(crate) TickData);
 
@@ -17,12 +17,12 @@ impl Tick {
         &self.0.name
     }
 
-    /// The time at which it was due, which is the same in each attempt. Its handler never starts earlier.
+    /// The time at which it was due, which is the same on every attempt. Its handler never starts earlier.
     pub fn due(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_millis(self.0.due_ms)
     }
 
-    /// The due time in the zone of the schedule, as RFC 3339: `2027-07-01T02:00:00+02:00`.
+    /// The due time in the schedule's time zone, as RFC 3339: `2027-07-01T02:00:00+02:00`.
     pub fn due_local(&self) -> &str {
         &self.0.due
     }

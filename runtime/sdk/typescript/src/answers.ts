@@ -7,20 +7,20 @@ import { type AnswerItem, type AnswersPage, type EndedAsk, route } from "./proto
 import type { CallReader } from "./reader.js";
 import { type Output, type Schema, decode } from "./schema.js";
 
-/** How a request has ended. Only `replied` has a `reply`. */
+/** A request's outcome. Only `replied` has a `reply`. */
 export type AnswerOutcome<Reply> =
   | { readonly outcome: "replied"; readonly reply: Reply; readonly error?: undefined }
   | {
-      /** The asked service has given the request up, its workflow run has failed, or its reply does not match the schema. */
+      /** The service gave up on the request, its workflow run failed, or its reply does not match the schema. */
       readonly outcome: "dead_letter" | "failed" | "undecodable";
       readonly reply?: undefined;
       readonly error: string;
     }
   | {
       /**
-       * After `timeout`, the request may still be handled, and its answer then comes as a late one. With `expired`,
-       * nobody has replied to its ticket in time. With `unavailable`, its answer is not known. With
-       * `cancelled`, somebody has cancelled the request.
+       * After `timeout`, the request may still be handled, and its answer then arrives late. `expired` means that
+       * nobody answered its ticket in time, `unavailable` that the answer is unknown, and `cancelled` that the request
+       * was cancelled.
        */
       readonly outcome: "timeout" | "no_reply" | "expired" | "unavailable" | "cancelled";
       readonly reply?: undefined;
@@ -31,7 +31,7 @@ export type AnswerOutcome<Reply> =
 export type Answer<R extends RequestType> = R extends RequestType
   ? {
       readonly type: R["type"];
-      /** The place of the request in its ask, from 0. */
+      /** The request's zero-based index in its ask. */
       readonly index: number;
       /** The service that was asked. */
       readonly service: string;
@@ -41,26 +41,26 @@ export type Answer<R extends RequestType> = R extends RequestType
   : never;
 
 /**
- * The answers to one ask, in the order of its requests: `Answers<typeof BookFlight | typeof BookHotel>`. The lists
- * leave out a request whose key was erased. If a read fails, so does the call, even if it catches the error.
+ * The answers to one ask, in request order: `Answers<typeof BookFlight | typeof BookHotel>`. The lists omit any request
+ * whose key was erased. If a read fails, so does the call, even if it catches the error.
  */
 export interface Answers<R extends RequestType> {
   /**
-   * Whether these answers came after the timeout, so that an earlier call has seen them as `timeout`. Each late
-   * answer comes once, in the order of arrival, and the handler can undo its effect.
+   * Whether these answers arrived after the timeout, so an earlier call saw them as `timeout`. Each late answer is
+   * delivered once, in arrival order, so the handler can undo its effect.
    */
   readonly isLate: boolean;
-  /** The number of these answers. */
+  /** The number of answers. */
   readonly size: number;
   all(): Promise<Answer<R>[]>;
   /** The answers to the requests of one type. */
   of<One extends R>(type: One): Promise<Answer<One>[]>;
-  /** Reads a large ask in pages of at most 1,000 answers, which it does not keep. */
+  /** Reads a large ask in pages of at most 1,000 answers, without keeping them in memory. */
   pages(): AsyncGenerator<Answer<R>[], void>;
-  /** Whether each request has got a reply in time. It is false for late and for erased answers. */
+  /** Whether every request got a reply in time. False for late or erased answers. */
   haveAllReplied(): Promise<boolean>;
   /**
-   * The value of `withContext`. Without one, the schema gets `undefined`.
+   * Returns the value passed to `withContext`. If there is none, the schema receives `undefined`.
    *
    * @throws {Fatal} if it does not match the schema.
    */

@@ -8,9 +8,9 @@ import type { Input, Schema } from "./schema.js";
 import { type ServiceRef, nameOf } from "./ticket.js";
 import { injectTrace } from "./tracing.js";
 
-/** An ask of this call. One handler of `onAnswers` must list the types of all its requests. */
+/** An ask made by this call. A single `onAnswers` handler must list all of its request types. */
 export interface Ask {
-  /** Adds a request, which may have another type and another service. */
+  /** Adds a request, which may have a different type and go to a different service. */
   and<Data extends Schema>(service: ServiceRef, type: RequestType<Data>, data: Input<Data>): this;
   /** Adds any number of requests. */
   andAll<Data extends Schema>(

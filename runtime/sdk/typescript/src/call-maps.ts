@@ -16,21 +16,21 @@ import type { UnknownField } from "./unknown-fields.js";
 import type { Writes } from "./writes.js";
 
 /**
- * A map of the handler's key. Writes need no request and no `await`; they are committed with the ack, and later reads
- * see them at once. The writes of one call may take 1 MiB, together with its state and its emitted events.
+ * One of the current key's maps. Writes are local and synchronous: they commit with the ack, and later reads see them
+ * immediately. One call's writes, state and emitted events may total 1 MiB.
  *
- * If a read fails, the event comes again and uses no attempt, even if the handler catches the error.
+ * If a read fails, the event is redelivered without using an attempt, even if the handler catches the error.
  */
 export interface KeyMap<Name, Value> extends MapReader<Name, Value> {
   /**
-   * Stores a copy of the value, so call it again after a change. If this call has read the entry, the fields that
-   * its schema does not know are kept.
+   * Stores a copy of the value, so call it again after a change. If this call has read the entry, fields that its
+   * schema does not declare are preserved.
    *
-   * @throws {Fatal} if the value does not match its schema, or the name has more than 1 KiB.
+   * @throws {Fatal} if the value does not match its schema, or the name exceeds 1 KiB.
    */
   set(name: Name, value: Value): void;
   delete(name: Name): void;
-  /** Deletes all entries. It is one write, however many they are. */
+  /** Deletes all entries. This counts as one write, regardless of the map's size. */
   clear(): void;
 }
 

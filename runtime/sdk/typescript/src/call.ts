@@ -250,7 +250,7 @@ export class Call implements CallView {
     const items = replies.length === all.length ? all : all.filter((item) => !item.failure);
     if (items.length !== replies.length) {
       throw new Unstorable(
-        `the handler has returned ${replies.length} replies for ${all.length} events`,
+        `the handler returned ${replies.length} replies for ${all.length} events`,
       );
     }
     items.forEach((item, index) => {
@@ -291,7 +291,7 @@ export class Call implements CallView {
   #finish(thrown?: { error: unknown }): Outcome[] {
     if (this.cancellation) return [];
     if (this.#inner?.size && !this.#isAbandoned) {
-      const reason = "a hook has ended before its handler; it must await next()";
+      const reason = "a hook returned before its handler finished; it must await next()";
       this.cancel(new DOMException(reason, "AbortError"));
       thrown ??= { error: reason };
     }

@@ -57,18 +57,18 @@ const NO_SUCH_TOPIC = "T0122";
 const NOT_FOUND = "T0301";
 const NOT_YET = "T0310";
 
-/** The options of every call. */
+/** Options that every call accepts. */
 export interface CallOptions {
-  /** How long the call may take with all its repeats. Default: the `timeout` of the client. */
+  /** How long the call may take, including retries. Default: the client's `timeout`. */
   timeout?: Duration | undefined;
-  /** Ends the call early. Its events may be stored all the same. */
+  /** Aborts the call. Its events may still be stored. */
   signal?: AbortSignal | undefined;
 }
 
 export interface PublishOptions extends EventFields, CallOptions {}
 
 export interface WithinOptions extends EventFields {
-  /** An open transaction of `pg`, postgres.js, Drizzle, Kysely or Prisma, or a `Queryable` for another driver. */
+  /** An open `pg`, postgres.js, Drizzle, Kysely or Prisma transaction, or a `Queryable` for any other driver. */
   within: object;
 }
 
@@ -80,31 +80,31 @@ export interface Published {
   id: string;
   topic: string;
   offset: number;
-  /** The topic had this id already, perhaps from a repeat of this call. `offset` belongs to that event. */
+  /** The topic already had this ID, perhaps because this call was retried. `offset` refers to the original event. */
   isDuplicate: boolean;
 }
 
-/** An event that is published later. */
+/** A scheduled event. */
 export interface Scheduled {
   id: string;
   time: Date;
-  /** An event with this id was scheduled already. `time` belongs to that event. */
+  /** An event with this ID was already scheduled. `time` refers to that event. */
   isDuplicate: boolean;
 }
 
 /** The result of a cancellation. */
 export interface Cancelled {
   /**
-   * With `too_late`, nothing was cancelled, for example because the handler had finished. With `outbox_behind`, nothing
-   * was cancelled and the event may still be in an outbox. With `cancelling`, an event has recorded steps, and stays
-   * unsettled while its handler compensates. If that handler succeeds instead, its result is committed.
+   * With `too_late`, nothing was cancelled, for example because the handler had already finished. With `outbox_behind`,
+   * nothing was cancelled and the event may still be in an outbox. With `cancelling`, an event has recorded steps, and
+   * stays unsettled while its handler compensates. If that handler succeeds instead, its result is committed.
    */
   outcome: "cancelled" | "cancelling" | "too_late" | "outbox_behind";
   /** The number of cancelled events. */
   count: number;
-  /** Whether a handler was interrupted. It may have had some of its effects. */
+  /** Whether a handler was interrupted. Some of its side effects may have happened. */
   wasRunning: boolean;
-  /** The number of the key's events and of open ask requests that go on, because they are not `cancellable`. */
+  /** How many of the key's events and open ask requests continue because they are not `cancellable`. */
   refused: number;
   /** How many of the `refused` requests were sent to other cells. Cancel those by their own keys. */
   inOtherCells: number;
@@ -114,16 +114,16 @@ export interface Cancelled {
    */
   mayContinue: number;
   /**
-   * An outbox is paused, failing or behind, so matching rows in it were not cancelled. Repeat the cancellation once it has
-   * caught up.
+   * An outbox is paused, failing or behind, so matching rows in it were not cancelled. Retry the cancellation once it
+   * has caught up.
    */
   isOutboxBehind: boolean;
 }
 
 export interface CancelOptions extends CallOptions {
-  /** The topic of an id. With a key, only the events of this topic are cancelled. */
+  /** The topic in which to look up an ID. With a key, only events in this topic are cancelled. */
   topic?: string | undefined;
-  /** Settles events with steps at once, without their compensation. Only an operator of the service may set it. */
+  /** Settles events with steps immediately, without compensation. Only an operator of the service may set it. */
   force?: boolean | undefined;
   /** Spares one event, such as the newer job that replaces the others. */
   except?: Pick<Published, "topic" | "offset"> | undefined;
@@ -142,9 +142,9 @@ export interface HasState<State> {
 }
 
 export interface StatesOptions extends CallOptions {
-  /** The beginning of the keys, or the first fields of keys that have several. */
+  /** A key prefix, or the leading fields of a composite key. */
   prefix?: Key | undefined;
-  /** The most keys to return. Default: all. */
+  /** The maximum number of keys to return. Default: all. */
   limit?: number | undefined;
 }
 
@@ -167,12 +167,11 @@ interface ReplyWait extends StoredRequest {
 }
 
 /**
- * A connection to the cluster. Create one for the whole program; while idle, it keeps no process alive.
+ * A connection to the cluster. Create one for the whole program; while idle, it does not keep the process alive.
  *
- * Each event gets an id, and a failed request is repeated at the next node, so that the event is stored once. The
- * repeats end if the cluster may have forgotten that id.
- * All methods reject with a `DataError` for a value that does not match its schema, and with a
- * `RequestError` if a node refuses or the timeout passes.
+ * Each event is assigned an ID, so a failed request can be retried on the next node without creating a duplicate.
+ * Retries stop if the cluster may have forgotten that ID. All methods reject with a `DataError` for a value that does
+ * not match its schema, and with a `RequestError` if a node rejects the request or the timeout expires.
  */
 export class Client {
   protected readonly transport: Transport;
@@ -187,17 +186,17 @@ export class Client {
   }
 
   /**
-   * Writes an event into the outbox, and returns its id. The event is published if the transaction commits. This
-   * also works while no node answers. The relay leaves out an event that repeats the id and the content of a recent one.
+   * Writes an event to the outbox, and returns its ID. The event is published if the transaction commits. This works
+   * even if no node is reachable. The relay drops an event with the same ID and content as a recent one.
    *
-   * @throws {TransactionError} if `within` is in no transaction, or its database has no outbox.
+   * @throws {TransactionError} if `within` is not in a transaction, or its database has no outbox.
    */
   publish<Data extends Schema>(
     type: EventType<Data>,
     data: Input<Data>,
     options: WithinOptions,
   ): Promise<string>;
-  /** Publishes an event, and resolves when it is on disk. Calls that overlap have no order. */
+  /** Publishes an event, and resolves when it is on disk. Concurrent calls are not ordered. */
   publish<Data extends Schema>(
     type: EventType<Data>,
     data: Input<Data>,
@@ -214,13 +213,13 @@ export class Client {
     return publishedOf(publication, await this.#store(publication));
   }
 
-  /** Publishes any JSON or bytes to any topic. Only the node checks it. */
+  /** Publishes any JSON or bytes to any topic. Only the node validates it. */
   async publishRaw(topic: string, event: RawEvent, options: CallOptions = {}): Promise<Published> {
     const publication = this.#publication(topic, [encodeRaw(topic, event)], options);
     return publishedOf(publication, await this.#store(publication));
   }
 
-  /** Publishes all events or none, in order. Together they may take 1 MiB. `ids` has an id for each. */
+  /** Publishes events atomically and in order. They may total 1 MiB. `ids` provides one ID per event. */
   async publishAll<Data extends Schema>(
     type: EventType<Data>,
     data: readonly Input<Data>[],
@@ -228,7 +227,7 @@ export class Client {
   ): Promise<Published[]> {
     const { ids, headers } = options;
     if (ids && ids.length !== data.length)
-      throw new RangeError(`${data.length} events have ${ids.length} ids`);
+      throw new RangeError(`got ${ids.length} IDs for ${data.length} events`);
     if (data.length === 0) return [];
     const events = data.map((one, index) => encodeEvent(type, one, { id: ids?.[index], headers }));
     const publication = this.#prepare(type, events, options);
@@ -243,17 +242,17 @@ export class Client {
   }
 
   /**
-   * Writes a scheduled event into the outbox, and returns its id. It is scheduled if the transaction commits. A `delay`
-   * counts from this call, by this machine's clock.
+   * Writes a scheduled event to the outbox, and returns its ID. It is scheduled if the transaction commits. A `delay`
+   * counts from this call, on this machine's clock.
    *
-   * @throws {TransactionError} if `within` is in no transaction, or its database has no outbox.
+   * @throws {TransactionError} if `within` is not in a transaction, or its database has no outbox.
    */
   schedule<Data extends Schema>(
     type: EventType<Data>,
     data: Input<Data>,
     options: WithinOptions & ScheduleTime,
   ): Promise<string>;
-  /** Stores an event that is published `at` a time or after a `delay`. Restarts neither lose nor repeat it. */
+  /** Schedules an event to be published `at` a time or after a `delay`. Restarts never lose or duplicate it. */
   schedule<Data extends Schema>(
     type: EventType<Data>,
     data: Input<Data>,
@@ -278,13 +277,13 @@ export class Client {
   }
 
   /**
-   * Deletes a scheduled event, so that it is never published. The outcome is `too_late` if no such event waits, for
-   * example because it was due. It is `outbox_behind` if the event may still be in an outbox, where it cannot be
-   * cancelled. With a credential, it finds only the events that this credential has scheduled, and those that its services
-   * have emitted for later.
+   * Deletes a scheduled event, so that it is never published. The outcome is `too_late` if no such event is pending,
+   * for example because it was already due. It is `outbox_behind` if the event may still be in an outbox, where it
+   * cannot be cancelled. A credential can cancel only the events that it scheduled, or that its services emitted with a
+   * delay.
    *
-   * @throws {RequestError} if several topics have the id and `topic` names none. If
-   * its `retry` is `unknown`, the event may be cancelled.
+   * @throws {RequestError} if the ID exists in several topics and `topic` is not set. If its `retry` is `unknown`, the
+   * event may have been cancelled.
    */
   async cancel(id: string, options: CallOptions & { topic?: string } = {}): Promise<Cancelled> {
     const { topic, signal } = options;
@@ -314,16 +313,16 @@ export class Client {
   }
 
   /**
-   * Cancels a published event for one service, which then settles it without a handler and without a dead letter. If
-   * its handler runs, `cx.signal` is aborted and its result does not count. A repeat is harmless.
-   * An event with recorded steps runs again so that its handler can compensate, and the outcome is `cancelling`.
+   * Cancels a published event for one service, which then settles it without handling or dead-lettering it. If its
+   * handler is running, `cx.signal` is aborted and its result is discarded. Cancelling is idempotent. An event with
+   * recorded steps runs again so that its handler can compensate, and the outcome is `cancelling`.
    *
    * ```ts
    * const job = await client.publish(Export, { user: "ann" });
    * const { outcome } = await client.cancelEvent(exports, job);
    * ```
    *
-   * @throws {RequestError} with the status 403 if the handler is not `cancellable` and the caller is no operator, and
+   * @throws {RequestError} with status 403 if the handler is not `cancellable` and the caller is not an operator, and
    * with 404 if there is no such event.
    */
   cancelEvent(
@@ -331,7 +330,7 @@ export class Client {
     event: Pick<Published, "topic" | "offset">,
     options?: Omit<CancelOptions, "topic">,
   ): Promise<Cancelled>;
-  /** Cancels the event that has this id in a topic. */
+  /** Cancels the event that has this ID in a topic. */
   cancelEvent(
     service: ServiceRef,
     id: string,
@@ -349,19 +348,20 @@ export class Client {
     return this.#cancel(service, target, options);
   }
 
-  /** Cancels all events of a key that are stored and that the service has not settled, as {@link cancelEvent} does. */
+  /** Cancels all of a key's stored events that the service has not settled; see {@link cancelEvent}. */
   async cancelKey(service: ServiceRef, key: Key, options: CancelOptions = {}): Promise<Cancelled> {
     return this.#cancel(service, { key: keyText(key), topic: options.topic }, options);
   }
 
   /**
-   * Publishes an event, and returns the reply of one service once that is committed. The event is published once,
-   * however long the wait takes. A repeat with the same `id` gets the same reply, until ten minutes after that reply.
+   * Publishes an event, and returns one service's reply once it is committed. The event is published once, however long
+   * the wait takes. A retry with the same `id` returns the same reply, for up to ten minutes after that reply.
    *
-   * @throws {AskError} if the event is stored, but became a dead letter, failed in a workflow, was cancelled, has expired, or has no reply within the timeout.
-   * @throws {RequestError} with the status 429 if this caller has too many open requests until the timeout. The
-   * message names the limit.
-   * @throws {AskedByHandler} in a handler, because waiting handlers could take all workers. A handler uses `cx.ask`.
+   * @throws {AskError} if the event is stored, but was dead-lettered, failed in a workflow, was cancelled, expired, or
+   * got no reply within the timeout.
+   * @throws {RequestError} with status 429 if this caller still has too many open requests at the timeout. The message
+   * names the limit.
+   * @throws {AskedByHandler} in a handler, because waiting handlers could tie up every worker. Use `cx.ask` there.
    */
   async ask<Data extends Schema, Reply extends Schema>(
     service: ServiceRef,
@@ -391,8 +391,8 @@ export class Client {
   }
 
   /**
-   * Waits for the reply to a stored request, and publishes nothing. The request can come from another process with
-   * the same credential. The result and the errors are those of {@link ask}.
+   * Waits for the reply to a stored request, without publishing anything. The request can come from another process
+   * with the same credential. Resolves and rejects like {@link ask}.
    */
   async waitForReply<Reply extends Schema>(
     service: ServiceRef,
@@ -415,7 +415,7 @@ export class Client {
 
   /**
    * Publishes a workflow's start event, and returns a handle for its run. The event's `id` becomes the run's ID, so a
-   * repeat with the same `id` finds the same run, until a day after its end. IDs must be unique per topic, not only per
+   * retry with the same `id` finds the same run, until a day after it ends. IDs must be unique per topic, not only per
    * key: the topic drops an event whose ID it has stored in the last ten minutes.
    *
    * ```ts
@@ -424,7 +424,7 @@ export class Client {
    * ```
    *
    * @throws {DataError} if the event has no key.
-   * @throws {RunError} if the topic already has this ID, but the service knows no such run for this key.
+   * @throws {RunError} if the topic already has this ID, but the service has no such run for this key.
    */
   async startWorkflow<Start extends EventType>(
     service: ServiceRef,
@@ -442,7 +442,7 @@ export class Client {
     return run;
   }
 
-  /** Returns a handle for a run that any process has started. It sends no request. */
+  /** Returns a handle to an existing run, which any process may have started. Does not send a request. */
   workflowRun<Start extends EventType>(
     service: ServiceRef,
     type: Start,
@@ -463,12 +463,12 @@ export class Client {
   }
 
   /**
-   * Waits until a service has handled or skipped an event, or has made it a dead letter. For a broadcast service, use
+   * Waits until a service has handled, skipped or dead-lettered an event. For a broadcast service, use
    * `Instance.waitFor`.
    *
    * @throws {RequestError} after the timeout; the event is still stored, and will be handled. The status is 404 if the
-   * service does not read the event.
-   * @throws {AskedByHandler} in a handler, because waiting handlers could take all workers.
+   * service does not subscribe to the event.
+   * @throws {AskedByHandler} in a handler, because waiting handlers could tie up every worker.
    */
   async waitFor(
     service: ServiceRef,
@@ -495,8 +495,8 @@ export class Client {
   }
 
   /**
-   * The committed state of a key, or `undefined` if it has none. With `after`, it first waits until the
-   * service has settled that event. For a name in place of the service, the result is plain JSON.
+   * Returns a key's committed state, or `undefined` if it has none. With `after`, it first waits until the service has
+   * settled that event. Given a service name instead of a service, it returns plain JSON.
    */
   async state<State = Json>(
     service: string | HasState<State>,
@@ -528,9 +528,9 @@ export class Client {
   }
 
   /**
-   * The keys of a service with their committed states, in the order of their bytes. A key that has only timers or
-   * entries has the state `undefined`. The keys are read in pages as the loop goes on, so they are no snapshot. The
-   * `timeout` applies to each page.
+   * Yields a service's keys and their committed states, in byte order. A key that has only timers or entries has the
+   * state `undefined`. Pages are fetched lazily, so the result is not a consistent snapshot. The `timeout` applies to
+   * each page.
    *
    * ```ts
    * for await (const [key, order] of client.states(orders, { prefix: [seller] })) console.log(key, order);
@@ -560,7 +560,7 @@ export class Client {
   }
 
   /**
-   * The committed entries of one map of a key. The `timeout` applies to each request.
+   * Reads the committed entries in one of a key's maps. The `timeout` applies to each request.
    *
    * ```ts
    * const oldest = await client.map(sellers, "ann", Open).range({ limit: 10 });
@@ -656,7 +656,7 @@ export class Client {
 
   #publication(topic: string, events: NewEvent[], options: CallOptions): Publication {
     if ("within" in options)
-      throw new TypeError("only publish and schedule take the option within");
+      throw new TypeError("only publish and schedule take the within option");
     const ids: string[] = [];
     let body = "";
     for (const event of events) {
@@ -689,7 +689,7 @@ export class Client {
         if (response.outcome !== "pending" || monotonicMs() >= deadline) return response;
       } catch (cause) {
         if (!(cause instanceof RequestError)) throw cause;
-        const message = `event ${eventId} is stored, but the wait for the reply of ${serviceName} has failed`;
+        const message = `event ${eventId} is stored, but waiting for the reply from ${serviceName} failed`;
         // After `pending` a caller waits again, which a refusal would turn into an endless loop.
         const outcome = cause.isTransient ? "pending" : "unavailable";
         throw new AskError(`${message}: ${cause.message}`, outcome, eventId, offset, { cause });
@@ -724,7 +724,7 @@ export class Client {
   #send<T>(request: Request, deadline: number): Promise<T> {
     return (request.waitMs ? this.#waits : this.#publishes).with(() => {
       if (monotonicMs() < deadline) return this.transport.send<T>(request, deadline);
-      const detail = `the timeout has passed before the request was sent; a client sends ${PUBLISHES_MAX} publishes and ${WAITS_MAX} asks at once`;
+      const detail = `the timeout expired before the request was sent; a client sends at most ${PUBLISHES_MAX} publishes and ${WAITS_MAX} asks at once`;
       throw new RequestError({ detail, retry: "same" });
     });
   }
@@ -756,7 +756,7 @@ function checkAsk<Reply extends Schema>(
   const serviceName = nameOf(service);
   if (isInHandler()) {
     throw new AskedByHandler(
-      `a handler cannot ask ${serviceName}: two services that wait for each other would stop; use cx.ask, or emit an event instead`,
+      `a handler cannot ask ${serviceName}: two services waiting for each other would deadlock; use cx.ask, or emit an event instead`,
     );
   }
   return { serviceName, schema: type.reply };
@@ -775,12 +775,12 @@ function replyOf<Reply extends Schema>(
 ): Output<Reply> {
   if (outcome === "replied") return decode(schema, reply, "reply");
   const reasons: Record<string, string> = {
-    pending: "has not replied in time; waitForReply waits longer",
-    no_reply: "has settled it without a reply",
-    expired: "has taken a ticket for it, and nobody has replied to that in time",
+    pending: "did not reply in time; call waitForReply to keep waiting",
+    no_reply: "settled it without a reply",
+    expired: "took a ticket for it, and nobody answered the ticket in time",
     cancelled: "will not reply, because it was cancelled",
-    failed: `has answered with a failure: ${error}`,
-    dead_letter: `has made it a dead letter: ${error}`,
+    failed: `answered with a failure: ${error}`,
+    dead_letter: `dead-lettered it: ${error}`,
   };
   const reason = reasons[outcome] ?? `has no reply for it: ${error ?? outcome}`;
   throw new AskError(

@@ -10,9 +10,9 @@ import {
   type StoredState,
 } from "./protocol.js";
 
-/** The committed entries of one map of one key. A read of more than 1,000 entries or 256 KiB takes several requests. */
+/** The committed entries in one key's map. Reading more than 1,000 entries or 256 KiB takes several requests. */
 export interface CommittedMap<Name, Value, State> extends MapReader<Name, Value> {
-  /** The state of the key and one page of a range, as they were at one moment. */
+  /** Reads the key's state and one page of a range as a consistent snapshot. */
   snapshot(range?: Range<Name>): Promise<Snapshot<Name, Value, State>>;
 }
 
@@ -21,9 +21,9 @@ export interface Snapshot<Name, Value, State> {
   state: State | undefined;
   /** At most 1,000 entries, and about 256 KiB. */
   entries: [name: Name, value: Value][];
-  /** Whether the range goes on after these entries. */
+  /** Whether the range continues after these entries. */
   hasMore: boolean;
-  /** The number of all entries of the map. */
+  /** The total number of entries in the map. */
   size: number;
 }
 

@@ -48,7 +48,7 @@ export const TICKET_SERVICES_MAX = 8;
 /** The node cuts a message at this many bytes, so it needs no more characters. */
 const PROGRESS_CHARS_MAX = 256;
 
-/** An event whose last attempt has failed, or whose failure is fatal. */
+/** An event whose last attempt failed, or whose failure is fatal. */
 export type FailedEvent = {
   readonly service: string;
   readonly topic: string;
@@ -259,7 +259,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
       const hasReply = this.effects.reply !== undefined || this.effects.reply_later !== undefined;
       if (!this.deferrals || hasReply) return;
       throw new Unstorable(
-        "the handler has taken a ticket, but its caller would get no reply; return the ticket, or a reply",
+        "the handler took a ticket, but its caller would get no reply; return the ticket, or a reply",
       );
     }
     const effects = this.#openEffects("reply");
@@ -273,7 +273,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
       effects.reply = encodeInput(schema, value, "reply");
     } catch (cause) {
       const reason = isTicket(value)
-        ? "only a ticket that this call has made defers its reply; answer other tickets with replyTo"
+        ? "only a ticket that this call created defers its reply; answer other tickets with replyTo"
         : "cannot encode the reply";
       throw new Unstorable(reason, { cause });
     }

@@ -13,12 +13,12 @@ import type { Layer } from "./writes.js";
 
 export const ENTRY_NAME_BYTES_MAX = 1024;
 
-/** The entries of one map of one key. Each value is a copy. */
+/** The entries in one key's map. Each value is a copy. */
 export interface MapReader<Name, Value> {
   get(name: Name): Promise<Value | undefined>;
-  /** The value of each name, with one request for up to 1,000 names. */
+  /** Returns the value for each name. One request reads up to 1,000 names. */
   getAll(names: Iterable<Name>): Promise<(Value | undefined)[]>;
-  /** Consecutive entries, in the order of their names. */
+  /** Returns consecutive entries, sorted by name. */
   range(range?: Range<Name>): Promise<[name: Name, value: Value][]>;
   /** The number of entries. */
   size(): Promise<number>;
@@ -139,7 +139,7 @@ export abstract class Entries<Name, Value> implements MapReader<Name, Value> {
 
 export function limitOf({ limit = Infinity }: { limit?: number | undefined }): number {
   if (limit >= 0 && (Number.isInteger(limit) || limit === Infinity)) return limit;
-  throw new RangeError(`the limit ${limit} is no whole number`);
+  throw new RangeError(`the limit ${limit} is not a whole number`);
 }
 
 export function isEmpty({ from, to }: Bounds): boolean {

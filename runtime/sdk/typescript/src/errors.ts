@@ -3,14 +3,14 @@
 import { inspect, utf8Length } from "#platform";
 import { type Duration, millis } from "./time.js";
 
-/** Thrown by a handler: the event becomes a dead letter at once. Any other error retries it. */
+/** Throw this from a handler to dead-letter the event immediately. Any other error retries it. */
 export class Fatal extends Error {
   override readonly name: string = "Fatal";
 }
 
 /**
- * A step has failed for good: its call threw `Fatal`, or its retry policy is exhausted. The failure is recorded and every
- * attempt sees it, so a handler can catch it and compensate in further steps.
+ * A step failed permanently: its call threw `Fatal`, or its retry policy is exhausted. The failure is recorded and
+ * every attempt sees it, so a handler can catch it and compensate in later steps.
  *
  * If it ends the handler before another step has started, a stateful key pauses by default, a stateless event becomes a
  * dead letter, and a redrive retries the step. If it is rethrown after a compensation, the event becomes a dead letter.
@@ -23,7 +23,7 @@ export class StepFailed extends Fatal {
   constructor(
     /** The name of the step. */
     readonly step: string,
-    /** The recorded text of the failure. */
+    /** The recorded error message. */
     readonly text: string,
     options: { outcomeUnknown?: boolean } = {},
   ) {
@@ -32,7 +32,10 @@ export class StepFailed extends Fatal {
   }
 }
 
-/** The event or workflow run was cancelled before this step or wait finished. Compensate in further steps, and then rethrow this error. */
+/**
+ * The event or workflow run was cancelled before this step or wait finished. Compensate in later steps, and then
+ * rethrow this error.
+ */
 export class StepCancelled extends StepFailed {
   override readonly name = "StepCancelled";
 
@@ -45,13 +48,13 @@ export class StepCancelled extends StepFailed {
   }
 }
 
-/** A workflow's request has ended without a reply. `step` is the ask's name. Compensate as for any `StepFailed`. */
+/** A workflow's request ended without a reply. `step` is the ask's name. Compensate as for any `StepFailed`. */
 export class AskFailed extends StepFailed {
   override readonly name = "AskFailed";
 
   constructor(
     step: string,
-    /** Except after `failed`, `dead_letter` and `no_reply`, `outcomeUnknown` is set. */
+    /** How the request ended. `outcomeUnknown` is set unless this is `failed`, `dead_letter` or `no_reply`. */
     readonly outcome:
       | "failed"
       | "dead_letter"
@@ -73,7 +76,7 @@ export class AskFailed extends StepFailed {
   }
 }
 
-/** Where a workflow run stands. The last three are final. */
+/** A workflow run's status. The last three are final. */
 export type RunStatus =
   | "queued"
   | "running"
@@ -91,7 +94,7 @@ export class RunError extends Error {
 
   constructor(
     message: string,
-    /** Unless it is `failed`, `cancelled` or `unknown`, the wait has timed out and the run continues. */
+    /** Unless it is `failed`, `cancelled` or `unknown`, the wait timed out and the run continues. */
     readonly status: Exclude<RunStatus, "completed"> | "unknown",
   ) {
     super(message);
@@ -101,41 +104,43 @@ export class RunError extends Error {
 /** The library refuses an emitted event, a timer, a reply, an ask, an entry or a step. With `pause_key`, that pauses the key. */
 export class Unstorable extends Fatal {}
 
-/** Thrown by a handler: the event is settled without a retry or a dead letter, and changes nothing. */
+/** Throw this from a handler to settle the event and discard its changes, without a retry or a dead letter. */
 export class Skip extends Error {
   override readonly name = "Skip";
 }
 
-/** Thrown by a handler: the event comes again after a delay. This uses no attempt, until the `waitLimit`. */
+/**
+ * Throw this from a handler to redeliver the event after a delay. It does not use an attempt, up to the `waitLimit`.
+ */
 export class RetryIn extends Error {
   override readonly name = "RetryIn";
   readonly delayMs: number;
 
-  constructor(delay: Duration, message = "the handler has asked to wait", options?: ErrorOptions) {
+  constructor(delay: Duration, message = "the handler asked to wait", options?: ErrorOptions) {
     super(message, options);
     this.delayMs = millis(delay);
   }
 }
 
 /**
- * Thrown by a handler whose dependency is down: the event comes again every few seconds and uses no attempt,
- * however long that lasts. `tidings status` shows the message.
+ * Throw this from a handler when a dependency is down. The event is redelivered every few seconds without using an
+ * attempt, for as long as the outage lasts. `tidings status` shows the message.
  */
 export class Unavailable extends Error {
   override readonly name = "Unavailable";
 }
 
-/** A database transaction is missing, has ended too early, or lacks the tables of tidings. */
+/** A database transaction is missing or ended too early, or the tidings tables do not exist. */
 export class TransactionError extends Error {
   override readonly name = "TransactionError";
 }
 
-/** The definition of a service contradicts itself or exceeds a limit. */
+/** A service definition contradicts itself or exceeds a limit. */
 export class PlanError extends Error {
   override readonly name = "PlanError";
 }
 
-/** A value does not match its schema, or JSON cannot hold it. The message names the field. */
+/** A value does not match its schema, or cannot be represented in JSON. The message names the field. */
 export class DataError extends Error {
   override readonly name = "DataError";
 }
@@ -155,21 +160,21 @@ export interface Problem {
 /** The code of a retry whose first attempt the cluster may have forgotten. */
 const IDS_FORGOTTEN = "T0139";
 
-/** A node has refused a request, or no node has answered in time. */
+/** A node rejected the request, or no node responded in time. */
 export class RequestError extends Error {
   override readonly name = "RequestError";
   /** The HTTP status, if there was a response. */
   readonly status: number | undefined;
-  /** The stable code, such as `T0129`, if the response came from a node. */
+  /** The stable error code, such as `T0129`, if the response came from a node. */
   readonly code: string | undefined;
-  /** The wrong fields of an event, such as `#/data/grams`. */
+  /** The event's invalid fields, such as `#/data/grams`. */
   readonly errors: readonly { pointer: string; detail: string }[];
   readonly retryAfterMs: number;
   /** With `unknown`, the request may have taken effect. With `never`, it will always fail. */
   retry: "never" | "same" | "after_refresh" | "unknown";
   /**
-   * The ids of the events of a failed publish. Published again with these ids, they are stored once, for as long as
-   * the topic remembers ids: ten minutes, or less under heavy traffic.
+   * The event IDs of a failed publish. A retry with these IDs is deduplicated for as long as the topic remembers them:
+   * ten minutes, or less under heavy traffic.
    */
   eventIds: readonly string[] = [];
 
@@ -183,7 +188,7 @@ export class RequestError extends Error {
     this.retry = problem.retry;
   }
 
-  /** Whether the same request may succeed later, or at another node. */
+  /** Whether the same request may succeed later, or on another node. */
   get isTransient(): boolean {
     if (this.code === IDS_FORGOTTEN) return false;
     return this.status === undefined || this.status >= 500 || [408, 429].includes(this.status);
@@ -195,21 +200,21 @@ export function isOutage({ isTransient, status, code }: RequestError): boolean {
   return isTransient || (status === 404 && code === undefined);
 }
 
-/** A handler, or work that it has started, wants to wait for a reply. Nothing was sent. */
+/** A handler, or work that it started, tried to wait for a reply. Nothing was sent. */
 export class AskedByHandler extends Error {
   override readonly name = "AskedByHandler";
 }
 
-/** The event of an `ask` is stored, but there is no reply. */
+/** An `ask` stored its event, but did not get a usable reply. */
 export class AskError extends Error {
   override readonly name = "AskError";
 
   constructor(
     message: string,
     /**
-     * With `pending`, the time ran out: pass this error to `waitForReply` to wait longer. With `expired`, the handler
-     * has taken a ticket, and nobody has replied to that in time. With `cancelled`, somebody has cancelled the event.
-     * With `failed`, a workflow run has failed or has rejected the request.
+     * `pending` means that the wait timed out: pass this error to `waitForReply` to keep waiting. `expired` means that
+     * the handler took a ticket, but nobody answered it in time. `cancelled` means that the event was cancelled, and
+     * `failed` that a workflow run failed or rejected the request.
      */
     readonly outcome:
       | "pending"

@@ -31,24 +31,24 @@ export interface EventOptions<
   /** The name with its version, such as `order.placed.v1`. */
   type: Name;
   /**
-   * The schema of the payload. A tombstone, which deletes its key at Kafka, is skipped unless the schema is
-   * nullable. The handler then gets `null`.
+   * The schema of the payload. A tombstone, which deletes its key in Kafka, is skipped unless the schema is nullable.
+   * In that case, the handler receives `null`.
    */
   data: Data;
   /**
-   * A field of the payload, a list of its fields, or a function of it. Events with the same key are handled in order
-   * and share a state. With `null`, events are handled in any order. Several fields are joined as by `joinKey`.
+   * A payload field, a list of fields, or a function of the payload. Events with the same key are handled in order and
+   * share a state. With `null`, events are handled in any order. Multiple fields are joined with `joinKey`.
    */
   key: NoInfer<
     KeyField<Data> | Several<KeyField<Data>> | ((data: Output<Data>) => KeyValue) | null
   >;
   /** The schema of the value that a handler returns to `ask`. */
   reply?: Reply;
-  /** The JSON Schema to register, or `false` for none. Default: derived from `data`, if its library can. */
+  /** The JSON Schema to register, or `false` for none. Default: derived from `data`, if its library supports that. */
   jsonSchema?: object | false;
 }
 
-/** An event type, which publishers and services share. {@link event} creates it. */
+/** An event type, which publishers and services share. Created by {@link event}. */
 export interface EventType<
   Data extends Schema = Schema,
   Reply extends Schema | undefined = Schema | undefined,
@@ -62,7 +62,7 @@ export interface EventType<
   readonly jsonSchema?: object | false;
   /** The same type in another topic. For a handler, that may be a pattern such as `orders.*`. */
   in(topic: string): EventType<Data, Reply, Name>;
-  /** The same type for a handler that only watches the requests of another service, and so returns no reply. */
+  /** The same type for a handler that only observes another service's requests, and so does not reply. */
   withoutReply(): EventType<Data, undefined, Name>;
 }
 
@@ -73,15 +73,15 @@ export type RequestType<Data extends Schema = Schema> = EventType<Data, Schema>;
 export type ReplyValue<Reply extends Schema> =
   unknown extends Input<Reply> ? Output<Reply> : Input<Reply>;
 
-/** The reply that handlers of a request give: `Ticket<ReplyOf<typeof Checkout>>`. */
+/** The reply type of a request: `Ticket<ReplyOf<typeof Checkout>>`. */
 export type ReplyOf<R extends RequestType> = ReplyValue<R["reply"]>;
 
-/** The payload that handlers of an event type get: `DataOf<typeof OrderPlaced>`. */
+/** The payload that an event type's handlers receive: `DataOf<typeof OrderPlaced>`. */
 export type DataOf<E extends EventType> = Output<E["data"]>;
 
 /** The optional parts of a new event. */
 export interface EventFields {
-  /** An id of your own, of 1 to 255 visible ASCII characters. A topic stores it once within ten minutes. */
+  /** Your own event ID, of 1 to 255 visible ASCII characters. A topic deduplicates events by ID for ten minutes. */
   id?: string | undefined;
   /** At most 16 KiB. */
   headers?: Readonly<Record<string, string>> | undefined;
@@ -92,8 +92,8 @@ export interface RawEvent extends EventFields {
   type: string;
   key?: string | undefined;
   /**
-   * A `Buffer`, another `Uint8Array` or an `ArrayBuffer` is stored as it is; name its format in the header
-   * `content-type`. Any other value is written as JSON.
+   * A `Buffer`, another `Uint8Array` or an `ArrayBuffer` is stored as is; set the `content-type` header to its format.
+   * Any other value is written as JSON.
    */
   data: unknown;
 }

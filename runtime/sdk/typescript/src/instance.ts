@@ -26,15 +26,18 @@ const EXIT_MS = 2_000;
 const SIGNALS = ["SIGTERM", "SIGINT"] as const;
 
 export interface InstanceOptions extends ClientOptions, ProbeOptions {
-  /** The version of this program for operators. Default: `TIDINGS_PROGRAM_VERSION`, or under `npm start` its package version. */
+  /**
+   * This program's version, as shown to operators. Default: `TIDINGS_PROGRAM_VERSION`, or the package version under
+   * `npm start`.
+   */
   version?: string | undefined;
   /**
-   * How long a stop waits for running handlers. `tidings restart`, `scale` and `down` wait as long. Default:
+   * How long shutdown waits for running handlers. `tidings restart`, `scale` and `down` wait just as long. Default:
    * `TIDINGS_NODE__DRAIN_TIMEOUT`, or 10 s.
    */
   drainTimeout?: Duration | undefined;
   /**
-   * Gets each failure that no retry follows, with the error that the handler has thrown. It is for error trackers:
+   * Called for each failure that will not be retried, with the error that the handler threw. Use it for error trackers:
    *
    * ```ts
    * await run(shop, { onError: (error, event) => Sentry.captureException(error, { extra: event }) });
@@ -62,9 +65,9 @@ export function splitArguments<Options extends object>(
     : [args.slice(0, -1) as AnyService[], last];
 }
 
-/** Running services. {@link start} creates it. */
+/** A set of running services. Created by {@link start}. */
 export class Instance implements AsyncDisposable {
-  /** A client with the same options, for example for the routes of a web server. */
+  /** A client with the same options, for example for a web server's routes. */
   readonly client: Client;
   readonly #id = randomUUID();
   readonly #transport: Transport;
@@ -85,8 +88,8 @@ export class Instance implements AsyncDisposable {
     const host = builtin("node:os").hostname();
     const names = services.map((service) => service.name);
     const twice = names.find((name, index) => names.indexOf(name) !== index);
-    if (twice) throw new PlanError(`two services have the name ${twice}`);
-    if (names.length === 0) throw new PlanError("there is no service to run");
+    if (twice) throw new PlanError(`two services are named ${twice}`);
+    if (names.length === 0) throw new PlanError("there are no services to run");
 
     const settings = new Settings(options);
     const version = options.version ?? (env.TIDINGS_PROGRAM_VERSION || env.npm_package_version);
@@ -129,13 +132,13 @@ export class Instance implements AsyncDisposable {
     void this.#run();
   }
 
-  /** For a readiness probe: whether all services have joined, reach a node, and do not stop. */
+  /** Whether all services have joined, can reach a node, and are not stopping. Use it for readiness probes. */
   ready(): boolean {
     return !this.#draining.signal.aborted && this.#members.every((member) => member.isReady);
   }
 
   /**
-   * As {@link Client.waitFor}. For a broadcast service of this instance, it waits for the copy in this process, so a
+   * Like {@link Client.waitFor}. For a broadcast service in this instance, it waits for the copy in this process, so a
    * route can read its own write.
    */
   async waitFor(
@@ -155,21 +158,21 @@ export class Instance implements AsyncDisposable {
   /** Resolves when the instance is ready for the first time. Rejects if it stops before that. */
   async whenReady(): Promise<void> {
     const stoppedEarly = this.whenStopped().then(() => {
-      throw new Error("the services have stopped before they were ready");
+      throw new Error("the services stopped before they were ready");
     });
     await Promise.race([this.#firstReady.promise, stoppedEarly]);
   }
 
   /**
-   * Resolves after {@link stop}. Rejects if the services have stopped by themselves: the cluster refuses
-   * their plan, or a failure has outlasted `escalateAfter`.
+   * Resolves after {@link stop}. Rejects if the services stop on their own, because the cluster rejected their plan or
+   * a failure outlasted `escalateAfter`.
    */
   async whenStopped(): Promise<void> {
     await this.#stopped.promise;
     if (this.#failure) throw this.#failure.error;
   }
 
-  /** Gives unstarted events back, lets running handlers finish, ends the tasks and closes the resources. */
+  /** Stops gracefully: releases unstarted events, lets running handlers finish, stops tasks and closes resources. */
   stop(): Promise<void> {
     if (!this.#draining.signal.aborted) {
       this.#draining.abort();
@@ -235,18 +238,18 @@ function drainMs({ drainTimeout }: InstanceOptions): number {
 }
 
 /**
- * Starts services in the background of a program that has its own life cycle, such as a web server. It
- * returns at once, keeps trying while no node answers, and handles no signal.
+ * Starts services in the background of a program that has its own lifecycle, such as a web server. It returns
+ * immediately, keeps retrying while no node is reachable, and does not install signal handlers.
  *
- * @throws {PlanError} if the services contradict each other or have no handlers.
+ * @throws {PlanError} if the services conflict with each other or have no handlers.
  */
 export function start(...args: ServicesAnd<InstanceOptions>): Instance {
   return new Instance(...splitArguments<InstanceOptions>(args));
 }
 
 /**
- * Runs services until SIGTERM or SIGINT, and resolves after a graceful stop. The process then ends within the
- * drain timeout plus 2 s, even if something keeps it alive. It rejects as {@link Instance.whenStopped} does.
+ * Runs services until SIGTERM or SIGINT, and resolves after a graceful stop. The process then exits within the drain
+ * timeout plus 2 s, even if something keeps it alive. It rejects like {@link Instance.whenStopped}.
  */
 export async function run(...args: ServicesAnd<InstanceOptions>): Promise<void> {
   const [services, options] = splitArguments<InstanceOptions>(args);

@@ -2,7 +2,7 @@
 
 import { DataError } from "./errors.js";
 
-/** A value as a reader of JSON gets it. An integer is a `bigint` if a `number` would round it. */
+/** A parsed JSON value. An integer is a `bigint` if a `number` would round it. */
 export type Json = null | boolean | number | bigint | string | Json[] | { [name: string]: Json };
 
 type Fields = Record<string, Json>;
@@ -53,7 +53,7 @@ export function toJson(value: unknown, path: string, prepare?: Prepare, depth = 
       return value;
     case "string":
       if (value.isWellFormed()) return value;
-      throw new DataError(`${path}: the text has half of a surrogate pair`);
+      throw new DataError(`${path}: the string contains an unpaired surrogate`);
     case "bigint":
       return Number.isSafeInteger(Number(value)) ? Number(value) : value;
     case "number":

@@ -7,11 +7,11 @@ export const KEY_FIELDS_MAX = 8;
 /** A field of a key. A number must be an integer. */
 export type KeyPart = string | number | bigint;
 
-/** A key, the value of its only field, or the fields of a key that has several. */
+/** A key, the value of its only field, or the fields of a composite key. */
 export type Key = KeyPart | readonly KeyPart[];
 
 /**
- * The key with these fields: their texts with `/` between them. In a field, `%` becomes `%25` and `/` becomes `%2F`.
+ * Joins fields into a composite key, separated by `/`. In a field, `%` becomes `%25` and `/` becomes `%2F`.
  *
  * @throws {DataError} if a field is neither a string nor an integer.
  */
@@ -23,7 +23,7 @@ export function joinKey(parts: readonly KeyPart[]): string {
   return parts.map(escape).join("/");
 }
 
-/** The texts of the fields of a key that has several: `const [seller, order] = splitKey(cx.key)`. */
+/** Splits a composite key into strings: `const [seller, order] = splitKey(cx.key)`. */
 export function splitKey(key: string): string[] {
   return key.split("/").map((part) => part.replaceAll("%2F", "/").replaceAll("%25", "%"));
 }

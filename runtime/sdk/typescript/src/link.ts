@@ -84,7 +84,7 @@ function parseBody(text: string): unknown {
 /** An answer that is no problem of tidings comes from a proxy, which may have passed the request on. */
 function problemOf(url: string, status: number, body: unknown): Problem {
   if (isRecord(body) && body.code && body.retry) return { ...(body as unknown as Problem), status };
-  const detail = `${url} has answered ${status}, but not as a tidings node does`;
+  const detail = `${url} responded with status ${status}, but does not look like a tidings node`;
   if (status < 300) return { detail, retry: "unknown" };
   if (status === 408 || status === 429) return { detail, status, retry: "same" };
   return { detail, status, retry: status < 500 ? "never" : "unknown" };

@@ -9,8 +9,8 @@ type Level = "debug" | "info" | "warn" | "error";
 type Fields = Record<string, unknown>;
 
 /**
- * Takes the log lines of the library. A logger of pino or Fastify fits, and so does `console`. The line of a failure
- * has the thrown error in its field `err`.
+ * Receives the library's log lines. A pino or Fastify logger works, and so does `console`. A failure's log line carries
+ * the thrown error in its `err` field.
  */
 export type Logger = Record<Level, (fields: Fields, message: string) => void>;
 

@@ -31,31 +31,31 @@ type Leading<Name> = Name extends readonly [infer First, ...infer Middle, unknow
 /** The second argument of {@link map}. */
 export interface MapOptions<Kind extends NameKind, Value extends Schema> {
   /**
-   * The type of the names of its entries: `"string"`, `"integer"`, `"bigint"`, or a list of these for a tuple.
-   * Texts sort by their UTF-8 bytes, and numbers, which cannot be negative, by their value. Default: `"string"`.
+   * The entry name type: `"string"`, `"integer"`, `"bigint"`, or a list of these for a tuple. Strings sort by their
+   * UTF-8 bytes, and numbers, which cannot be negative, by value. Default: `"string"`.
    */
   name?: Kind;
-  /** The schema of one entry, which may take 256 KiB as JSON. It has the rules of a state. */
+  /** The schema of one entry, which is limited to 256 KiB as JSON. The same rules apply as for state. */
   value: Value;
-  /** Raise it when you rename, remove or convert a field of the value. Default: 1. */
+  /** Increment it when you rename, remove or convert a field of the value. Default: 1. */
   version?: number;
-  /** Converts the JSON of an older version when an entry is read. Default: it is decoded with the current schema. */
+  /** Migrates JSON from an older version when an entry is read. Default: it is decoded with the current schema. */
   upgrade?: (version: number, json: unknown) => NoInfer<Output<Value>>;
 }
 
 /** Selects consecutive entries. All conditions must hold. */
 export interface Range<Name> {
-  /** The lowest name that is included. */
+  /** The inclusive lower bound. */
   from?: Name | Leading<Name> | undefined;
-  /** Only higher names are included. Give it the last name of a page to get the next page. */
+  /** The exclusive lower bound. Pass a page's last name to fetch the next page. */
   after?: Name | undefined;
-  /** Only lower names are included. */
+  /** The exclusive upper bound. */
   to?: Name | Leading<Name> | undefined;
-  /** The beginning of a text, or the first parts of a tuple. */
+  /** A string prefix, or the leading parts of a tuple. */
   prefix?: (Name extends string ? string : Leading<Name>) | undefined;
-  /** Begins with the highest name. */
+  /** Returns the entries in descending order. */
   reverse?: boolean | undefined;
-  /** The most entries to return. Default: all. */
+  /** The maximum number of entries to return. Default: all. */
   limit?: number | undefined;
 }
 
@@ -65,7 +65,7 @@ export interface Bounds {
   to: string | undefined;
 }
 
-/** A map that each key of a service can have. {@link map} creates it. All but its `name` is for the library's own use. */
+/** A map that each key of a service can have. Created by {@link map}. Everything except `name` is internal. */
 export class MapType<Name = unknown, Value = unknown> {
   constructor(
     readonly name: string,
@@ -142,7 +142,7 @@ export class MapType<Name = unknown, Value = unknown> {
 }
 
 /**
- * Declares a sorted map, which each key of a stateful service can have beside its state. A handler reads only the
+ * Declares a sorted map, which each key of a stateful service can keep alongside its state. A handler reads only the
  * entries that it needs, so a map can be far larger than a state. A key can have 16 maps.
  *
  * ```ts

@@ -187,7 +187,7 @@ export class Member implements RunHost, Subscriber {
     this.#hasStopped = true;
     this.reporter.close();
     this.subscription.close();
-    this.attempts.interruptAll("the process stops, and its drain timeout has passed");
+    this.attempts.interruptAll("the process is stopping, and its drain timeout has expired");
   }
 
   /** Only gives a node the plan. Without a `sequence`, it cannot replace the subscription. */

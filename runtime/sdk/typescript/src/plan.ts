@@ -133,8 +133,8 @@ export class Plan {
   }
 
   addAnswers(types: readonly RequestType[], handler: NewHandler): void {
-    if (!this.state) throw this.#error("only a stateful service asks, and gets answers");
-    if (types.length === 0) throw this.#error("onAnswers needs a type of request");
+    if (!this.state) throw this.#error("only a stateful service can ask and receive answers");
+    if (types.length === 0) throw this.#error("onAnswers needs a request type");
     const requests = new Map(types.map((type) => [type.type, type]));
     for (const { type, reply } of types) {
       if (!reply) throw this.#error(`${type} declares no reply, so it has no answers`);
@@ -195,7 +195,7 @@ export class Plan {
   seal() {
     if (this.#workflows.size > 0 && !this.#workflowTimers) this.#addWorkflowHandlers();
     if (this.#typed.size + this.#catchAlls.size + this.#schedules.size === 0)
-      throw this.#error("it has no handler for events");
+      throw this.#error("it has no event handler");
     this.#hasStarted = true;
     const {
       from,
@@ -343,7 +343,8 @@ export class Plan {
   }
 
   #checkNew(isKnown: boolean, subject: string): void {
-    if (this.#hasStarted) throw this.#error(`the handler for ${subject} was added after the start`);
+    if (this.#hasStarted)
+      throw this.#error(`the handler for ${subject} was added after the service started`);
     if (isKnown) throw this.#error(`${subject} has two handlers`);
   }
 

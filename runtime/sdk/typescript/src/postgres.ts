@@ -10,13 +10,13 @@ import * as prisma from "./postgres/adapters/prisma.js";
 
 export type { Adapter, Loan, Queryable, Session } from "./postgres/adapter.js";
 
-/** The option `database` of a service. {@link postgres} creates it. */
+/** A service's `database` option. Created by {@link postgres}. */
 export interface Postgres<Db = unknown> {
   readonly adapter: Adapter<Db>;
 }
 
 /**
- * Gives each handler a transaction in `cx.db`, which commits once for each event.
+ * Gives each handler a transaction in `cx.db`, which commits once per event.
  *
  * ```ts
  * service("payment", { database: postgres(pool) }).on(Placed, async ({ orderId }, cx) => {
@@ -25,11 +25,11 @@ export interface Postgres<Db = unknown> {
  * });
  * ```
  *
- * It takes a `Pool` of `pg`, the `sql` of postgres.js, a database of Drizzle on one of these, a `PrismaClient`, or
- * an {@link Adapter} for another driver. `cx.db` has the type of their transactions.
+ * Takes a `pg` `Pool`, a postgres.js `sql`, a Drizzle database on either of these, a `PrismaClient`, or an
+ * {@link Adapter} for another driver. `cx.db` has that driver's transaction type.
  *
- * The database needs the tables of `tidings bridge outbox-sql`. While it is down, events wait, and use no attempts.
- * Your program ends the pool.
+ * The database needs the tables from `tidings bridge outbox-sql`. While it is down, events wait without using attempts.
+ * Your program is responsible for closing the pool.
  *
  * @throws {PlanError} for any other argument, such as a single connection or a transaction.
  */
@@ -42,10 +42,10 @@ export function postgres<Db>(
     | Adapter<Db>,
 ): Postgres<Db>;
 /**
- * Gives each handler a transaction of Kysely in `cx.db`, which commits once for each event.
+ * Gives each handler a Kysely transaction in `cx.db`, which commits once per event.
  *
- * `pool` is the `Pool` of `pg` in its dialect, or `null` with another driver. Kysely hides the pool and does not
- * listen to its errors, so a broken connection would end the process.
+ * `pool` is the `pg` `Pool` in its dialect, or `null` with another driver. Kysely hides the pool and does not listen to
+ * its errors, so a broken connection would crash the process.
  */
 export function postgres<Db>(
   db: kysely.Kysely<Db>,
@@ -68,6 +68,6 @@ function adapterOf(pool: unknown): Adapter<unknown> {
   if (pg.isPool(pool)) return pg.adapter(pool);
   if (postgresJs.isPool(pool)) return postgresJs.adapter(pool);
   throw new PlanError(
-    "postgres() takes a Pool of pg, the sql of postgres.js, Drizzle on one of these, Kysely, a PrismaClient or an Adapter, and no single connection or transaction",
+    "postgres() takes a pg Pool, a postgres.js sql, Drizzle on either of these, Kysely, a PrismaClient or an Adapter, but not a single connection or transaction",
   );
 }

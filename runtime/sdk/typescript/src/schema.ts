@@ -5,7 +5,7 @@ import { lossyCoercions } from "./coercion.js";
 import { DataError, describe } from "./errors.js";
 import { type Json, type Path, at, copy, isRecord, toJson } from "./json.js";
 
-/** A synchronous schema of Zod, Valibot, ArkType or another library of https://standardschema.dev. */
+/** A synchronous schema from Zod, Valibot, ArkType or any other library that implements https://standardschema.dev. */
 export interface Schema<In = unknown, Out = In> {
   readonly "~standard": {
     readonly version: 1;
@@ -25,7 +25,7 @@ interface Issue {
 
 /** The values that a schema accepts. You publish and reply with this type. */
 export type Input<S extends Schema> = NonNullable<S["~standard"]["types"]>["input"];
-/** The values after the defaults and transforms of a schema. Handlers get this type. */
+/** A schema's values after defaults and transforms are applied. Handlers receive this type. */
 export type Output<S extends Schema> = NonNullable<S["~standard"]["types"]>["output"];
 
 /** Methods beyond the standard, which are used where a library has them. */
@@ -64,7 +64,7 @@ function decodeWithoutNulls(schema: Schema, json: Json, coerced: Path[], name: s
   for (const path of coerced) {
     const value = at(json, path);
     if (typeof value === "string")
-      throw refusal(path, "the time has no offset, so it would depend on the zone of this machine");
+      throw refusal(path, "the time has no offset, so it would depend on this machine's time zone");
     if (typeof value === "bigint")
       throw refusal(path, "a number would round it; use z.coerce.bigint()");
     if (typeof path.at(-1) !== "string") throw nullRefusal(path);
@@ -87,7 +87,7 @@ function validate(schema: Schema, json: Json, name: string): unknown {
       throw new Error("it is asynchronous; move such checks into the handler");
     }
   } catch (cause) {
-    throw new DataError(`${name}: the schema has failed: ${describe(cause)}`, { cause });
+    throw new DataError(`${name}: the schema failed: ${describe(cause)}`, { cause });
   }
   if (!result.issues) return result.value;
   const issues = [...result.issues].slice(0, ISSUES_MAX).map(({ path = [], message }) => {

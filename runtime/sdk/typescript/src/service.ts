@@ -35,7 +35,7 @@ type CxOf<State, Resources, Db> = IfStateful<
   WithDb<Cx<Resources>, Db>
 >;
 
-/** The handler of a request replies on all its paths, now or with a ticket. */
+/** A request handler must reply on every code path, either directly or with a ticket. */
 type EventHandler<Data, Reply, Context> = Reply extends Schema
   ? (
       data: Data,
@@ -52,9 +52,9 @@ type BatchHandler<Data, Reply, Context> = Reply extends Schema
 
 export interface HandlerOptions<Data, Resources = {}, Db = never> extends Policy {
   /**
-   * Runs right before an event becomes a dead letter, unless the event cannot be decoded. Its emitted events
-   * and its replies to tickets are stored with the dead letter. If it fails, the dead letter is stored alone. It gets
-   * no state, and has no steps.
+   * Runs right before an event is dead-lettered, unless the event cannot be decoded. Its emitted events and its replies
+   * to tickets are stored with the dead letter. If it fails, only the dead letter is stored. It cannot access state or
+   * run steps.
    */
   onDeadLetter?: (data: Data, givenUp: GivenUp, cx: WithDb<ReactionCx<Resources>, Db>) => unknown;
 }
@@ -64,7 +64,7 @@ export interface CronOptions<Resources = {}, Db = never> extends HandlerOptions<
   Resources,
   Db
 > {
-  /** A name of the IANA database, such as `Europe/Berlin`. Default: `UTC`. */
+  /** An IANA time zone, such as `Europe/Berlin`. Default: `UTC`. */
   zone?: string;
 }
 
@@ -74,7 +74,7 @@ export interface AnyService {
   readonly plan: Plan;
 }
 
-/** A named set of handlers. {@link service} creates it. `State` and `Db` are `never` if it has none. */
+/** A named set of handlers. Created by {@link service}. `State` and `Db` are `never` if it has none. */
 export class Service<State = never, Resources = {}, Db = never> implements AnyService {
   readonly name: string;
   /** For the library's own use. */
@@ -89,11 +89,11 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
   }
 
   /**
-   * Adds the handler of an event type. Returning acknowledges the event, and throwing retries it; see
-   * `Fatal`, `Skip` and `RetryIn`. If the type declares a `reply`, the handler must return that reply, or the
-   * ticket of `cx.ticket` to reply later. A service that only watches a request handles `type.withoutReply()`.
+   * Adds a handler for an event type. Returning acknowledges the event, and throwing retries it; see `Fatal`, `Skip`
+   * and `RetryIn`. If the type declares a `reply`, the handler must return that reply, or the ticket from `cx.ticket`
+   * to reply later. A service that only observes a request handles `type.withoutReply()`.
    *
-   * Events with the same key are handled one after the other, and each at least once.
+   * Events with the same key are handled in order, one at a time, and at least once.
    */
   on<Data extends Schema, Reply extends Schema | undefined>(
     type: EventType<Data, Reply>,
@@ -117,10 +117,10 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
    * ```
    *
    * Each event of this type starts a run, and a key has one open run at a time. A start with the same ID shares the
-   * first run's result, until a day after its end. Returning completes the run, and `Fatal` fails it. A `StepFailed`
+   * first run's result, until a day after it ends. Returning completes the run, and `Fatal` fails it. A `StepFailed`
    * pauses the key, or fails the run if it is rethrown after a compensation. Other errors are retried.
    *
-   * The service needs no `state`, but it cannot have `broadcast`, a `database` or batch handlers.
+   * The service does not need `state`, but it cannot have `broadcast`, a `database` or batch handlers.
    */
   workflow<Start extends EventType, Receives extends EventType = never>(
     type: Start,
@@ -134,18 +134,20 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
   ): this;
   workflow(type: EventType, ...rest: unknown[]): this {
     if (typeof rest.at(-1) !== "function")
-      throw new PlanError(`service ${this.name}: the function is the last argument of workflow`);
+      throw new PlanError(
+        `service ${this.name}: the function must be the last argument to workflow`,
+      );
     this.plan.addWorkflow({ type, options: rest.at(-2) ?? {}, call: rest.at(-1) } as Definition);
     return this;
   }
 
   /**
-   * Adds a handler that takes several events at once, for sinks that commit once per batch. If it throws,
-   * each event is retried alone; `Fatal` and `Skip` apply only to a batch of one. `item.fail` fails one event.
-   * With a database, that rolls the transaction back, and the handler is called again without the event.
+   * Adds a handler that takes several events at once, for sinks that commit once per batch. If it throws, each event is
+   * retried individually; `Fatal` and `Skip` apply only to a batch of one. `item.fail` fails one event. With a
+   * database, that rolls the transaction back, and the handler is called again without the event.
    *
-   * If the type declares a `reply`, the handler returns a reply or a ticket for each item, in their order. It may leave
-   * out all the items that it has failed.
+   * If the type declares a `reply`, the handler returns a reply or a ticket for each item, in order. It may omit all
+   * the items that it failed.
    */
   onBatch<Data extends Schema, Reply extends Schema | undefined>(
     type: EventType<Data, Reply>,
@@ -161,9 +163,9 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
   }
 
   /**
-   * Adds a handler for all events of some topics that no other handler takes. `topics` is a name, a pattern
-   * such as `orders.*`, or `*`, and includes later topics. The data is JSON, or a `Buffer` if the payload is
-   * no JSON or has another content type. `cx.payload` always has the bytes.
+   * Adds a catch-all handler for events that no other handler matches. `topics` is a topic name, or a pattern such as
+   * `orders.*` or `*`, which also matches topics created later. The data is JSON, or a `Buffer` if the payload is not
+   * valid JSON or has a different content type. `cx.payload` always holds the raw bytes.
    */
   onAny(
     topics: string,
@@ -175,8 +177,8 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
   }
 
   /**
-   * Adds the handler of the timers with this name, or with `*` of all other timers. The timers of a service
-   * must agree on `retry`, `waitLimit`, `onMaxAttempts`, `priority` and `cancellable`.
+   * Adds a handler for the timers with this name, or with `*`, for all other timers. A service's timers must agree on
+   * `retry`, `waitLimit`, `onMaxAttempts`, `priority` and `cancellable`.
    */
   onTimer(
     name: string,
@@ -198,8 +200,8 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
   }
 
   /**
-   * Adds the handler of the answers to the asks with these types of request. It runs once for each ask, with the key
-   * that has asked, and again for answers that come late. A type of request belongs to one such handler.
+   * Adds a handler for the answers to asks with these request types. It runs once per ask, on the key that asked, and
+   * again for late answers. Each request type can have only one such handler.
    *
    * ```ts
    * orders.onAnswers(Reserve, async (answers, cx) => {
@@ -223,17 +225,17 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
   }
 
   /**
-   * Declares a cron schedule, and adds the handler of its ticks.
+   * Declares a cron schedule, and adds a handler for its ticks.
    *
    * ```ts
    * catalog.cron("nightly", "0 2 * * *", { zone: "Europe/Berlin" }, (tick) => writeReport(tick.due));
    * ```
    *
-   * `name` has a-z, 0-9, `_` and `-`. `expression` has the fields minute, hour, day, month and weekday. A mistake
-   * fails the start of the service.
+   * `name` may contain a-z, 0-9, `_` and `-`. `expression` has the fields minute, hour, day, month and weekday. An
+   * invalid value prevents the service from starting.
    *
-   * Each tick goes to one process, and a restart changes nothing. The next tick waits until the last one is
-   * handled, and then one tick stands for all missed times.
+   * Each tick goes to one process, and restarts do not affect the schedule. A tick waits until the previous one is
+   * handled, and missed ticks are coalesced into one.
    */
   cron(
     name: string,
@@ -241,7 +243,7 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
     options: CronOptions<Resources, Db>,
     handler: (tick: Tick, cx: CxOf<State, Resources, Db>) => unknown,
   ): this;
-  /** Declares a cron schedule in UTC, with the options of the service. */
+  /** Declares a cron schedule in UTC, with the service's options. */
   cron(
     name: string,
     expression: string,
@@ -249,7 +251,7 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
   ): this;
   cron(name: string, expression: string, ...rest: unknown[]): this {
     if (typeof rest.at(-1) !== "function") {
-      throw new PlanError(`service ${this.name}: the handler is the last argument of cron`);
+      throw new PlanError(`service ${this.name}: the handler must be the last argument to cron`);
     }
     const options = (rest.at(-2) ?? {}) as CronOptions;
     const { handle, onDeadLetter } = untyped(rest.at(-1), options);
@@ -281,7 +283,7 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
 
   /**
    * Opens a value, such as a connection pool, before the service takes events. Handlers find it in
-   * `cx.resources[name]`. While `open` fails, it is tried again with a delay that doubles up to 10 s.
+   * `cx.resources[name]`. While `open` fails, it is retried with a delay that doubles up to 10 s.
    *
    * After the last handler, resources are closed in reverse order: by `close`, or else as `await using` would.
    */
@@ -295,8 +297,8 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
   }
 
   /**
-   * Runs a task beside the handlers, such as a poller. It restarts with a delay that doubles up to 10 s, and
-   * must end when `cx.signal` is aborted.
+   * Runs a background task alongside the handlers, such as a poller. It restarts with a delay that doubles up to 10 s,
+   * and must end when `cx.signal` is aborted.
    */
   task(
     name: string,
@@ -309,9 +311,9 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
 }
 
 /**
- * Declares a service. All instances with the same `name` share its events. With `state` and `initial`, it
- * keeps a state for each key, which each event changes exactly once. With `database`, each event changes
- * your own tables exactly once; see `postgres`.
+ * Declares a service. All instances with the same `name` share its events. With `state` and `initial`, it keeps per-key
+ * state, which each event changes exactly once. With `database`, each event changes your own tables exactly once; see
+ * `postgres`.
  *
  * ```ts
  * const welcome = service("welcome").on(SignedUp, (user) => sendMail(user.email));

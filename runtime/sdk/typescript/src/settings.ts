@@ -14,18 +14,20 @@ export interface ClientOptions {
   server?: string | readonly string[] | undefined;
   /** A credential or token. Default: `TIDINGS_CLIENT__TOKEN`, `TIDINGS_CREDENTIAL` or `TIDINGS_CREDENTIAL_FILE`. */
   token?: string | undefined;
-  /** A PEM file with the authorities for `https`. Default: `TIDINGS_CLIENT__CA_FILE`, or the list of Node.js. */
+  /**
+   * A PEM file with the CA certificates for `https`. Default: `TIDINGS_CLIENT__CA_FILE`, or Node.js's built-in list.
+   */
   caFile?: string | undefined;
-  /** How long a call may take with all its repeats. Default: `TIDINGS_CLIENT__TIMEOUT`, or 10 s. */
+  /** How long a call may take, including retries. Default: `TIDINGS_CLIENT__TIMEOUT`, or 10 s. */
   timeout?: Duration | undefined;
   /**
    * With `auto`, all requests share one WebSocket, unless a proxy or the runtime allows only plain HTTP. With `http`,
-   * no socket is tried. Default: `TIDINGS_CLIENT__TRANSPORT`, or `auto`.
+   * the client never tries a socket. Default: `TIDINGS_CLIENT__TRANSPORT`, or `auto`.
    */
   transport?: "auto" | "http" | undefined;
-  /** The name of this program for operators. Default: the name of its main file, or for `index.js` of its package. */
+  /** This program's name, as shown to operators. Default: the main file's name, or the package name for `index.js`. */
   program?: string | undefined;
-  /** Default: lines on standard error, as `TIDINGS_LOG__LEVEL` and `TIDINGS_LOG__FORMAT` say. */
+  /** Default: lines on standard error, configured by `TIDINGS_LOG__LEVEL` and `TIDINGS_LOG__FORMAT`. */
   logger?: Logger | undefined;
 }
 
@@ -124,5 +126,5 @@ function checkedTransport(text: string): "auto" | "http" {
 function checkedUrl(text: string): string {
   const url = text.trim().replace(/\/+$/, "");
   if (/^https?:\/\//.test(url) && URL.canParse(url)) return url;
-  throw new TypeError(`the server "${text}" is no URL such as http://127.0.0.1:7270`);
+  throw new TypeError(`the server "${text}" is not a URL such as http://127.0.0.1:7270`);
 }

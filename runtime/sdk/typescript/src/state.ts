@@ -24,19 +24,19 @@ type Literals = "" | 0 | boolean | [] | Literals[] | { [name: string]: Literals 
 
 /** The options that make a service stateful. */
 export interface StateOptions<S extends Schema = Schema> {
-  /** The schema of the state of one key, which may take 256 KiB as JSON. */
+  /** The schema of each key's state, which is limited to 256 KiB as JSON. */
   state: S;
-  /** The state of a new key. It is stored once a handler changes it. */
+  /** Creates a new key's state. It is stored once a handler changes it. */
   initial: () => NoInfer<Output<S>> | KeepLiterals<S>;
   /**
-   * Raise it when you rename, remove or convert a field: a process never gets a key with a newer version. A new field
-   * that is optional or has a default needs no new version. Default: 1.
+   * Increment it when you rename, remove or convert a field: a process never receives a key with a newer version. A new
+   * field that is optional or has a default does not require a new version. Default: 1.
    */
   version?: number;
   /**
-   * Converts the JSON of an older version. Default: it is decoded with the current schema, which is enough
-   * for new fields with defaults. If this throws, or the default would lose a field, the state stays as it is,
-   * and the events of its key wait. The result is stored once a handler changes it.
+   * Migrates JSON from an older version. Default: it is decoded with the current schema, which is enough for new fields
+   * with defaults. If this throws, or the default would lose a field, the state is left unchanged, and the key's events
+   * wait. The result is stored once a handler changes it.
    */
   upgrade?: (version: number, json: unknown) => NoInfer<Output<S>>;
 }

@@ -76,11 +76,14 @@ export type IfEncodable<T> = [T] extends [Exclude<Encodable<T>, Method>]
   ? unknown
   : "JSON cannot hold the result of this step; return plain data, or add a result schema";
 
-/** Without `attempts` or `retryFor`, only `Fatal` fails a step for good, and the event's policy limits its retries. */
+/**
+ * A step's options. Without `attempts` or `retryFor`, only `Fatal` fails a step permanently, and the event's policy
+ * limits its retries.
+ */
 export interface StepOptions {
   /**
-   * The arguments of the call, of which a hash is recorded. If a later attempt has another input, for example after a
-   * deploy, the event becomes a dead letter instead of getting a result that belongs to other arguments.
+   * The call's arguments, whose hash is recorded. If a later attempt passes a different input, for example after a
+   * deploy, the event is dead-lettered instead of receiving a result that belongs to other arguments.
    */
   input?: unknown;
   /** Throws `StepFailed` after this many failed calls. Crashes count; deploys, `Unavailable` and `RetryIn` do not. */
@@ -99,20 +102,21 @@ export interface StepOptions {
   timeout?: Duration;
 }
 
-/** The part of a context that handlers of batches and reactions to dead letters lack. */
+/** The part of a context that runs steps. Batch handlers and dead-letter reactions do not have it. */
 export interface HasSteps {
   /**
-   * Runs a call and commits its result, unless an earlier attempt of this event has done so. Each attempt, also the
-   * first, gets the recorded result as JSON has left it. With a `result` schema, it gets the output of that schema.
+   * Runs a durable step: runs a call and commits its result, unless an earlier attempt already did. Every attempt,
+   * including the first, receives the recorded result after a round trip through JSON. With a `result` schema, it
+   * receives that schema's output.
    *
    * ```ts
    * const charge = await cx.step("charge", (key) => bank.charge(cents, key), { result: Charge, input: cents });
    * ```
    *
    * - A result is found by its `name`, so steps may run concurrently, and a deploy may reorder them. In a loop, give
-   *   each turn its own name. Steps may be nested: wrap a race in a step, and each attempt has the same winner.
+   *   each iteration its own name. Steps may be nested: wrap a race in a step, and each attempt has the same winner.
    * - The call runs again if its process crashes before the commit. So it gets an idempotency `key` of 32 hex digits,
-   *   which is the same at each attempt.
+   *   which is stable across attempts.
    * - Only the result is kept, so do not assign outer variables in the call. It cannot change the state, maps or timers,
    *   emit, ask, reply, take a ticket, or use `cx.db`.
    * - The handler sees only recorded outcomes. After a retryable error, a deploy or the handler's timeout, **the promise
@@ -120,11 +124,11 @@ export interface HasSteps {
    *   do not run. Acquire locks and connections inside the call, or release them when `cx.signal` is aborted.
    * - Running sibling steps finish before the attempt ends, and before `StepFailed` is thrown.
    * - Do not race a step against your own timer, because a retry may see another winner. Use the `timeout` option.
-   * - A finished step renews its event's attempts. The handler's timeout covers all steps of one attempt.
+   * - A finished step resets its event's attempts. The handler's timeout covers all steps of one attempt.
    *
-   * The event fails without a retry if a call makes a forbidden change, if a name does not have 1 to 128 bytes or is
-   * used twice, if the `input` has changed, or if a result does not fit JSON or its schema. The same holds beyond the
-   * limits: 1 MiB of JSON per result, and 1,000 steps per event.
+   * The event fails without a retry if a call makes a forbidden change, if a name is not 1 to 128 bytes long or is used
+   * twice, if the `input` has changed, or if a result does not fit JSON or its schema. The same happens if a limit is
+   * exceeded: 1 MiB of JSON per result, and 1,000 steps per event.
    *
    * @throws {StepFailed} if the call threw `Fatal` or exhausted its retry policy, in this attempt or an earlier one.
    * @throws {StepCancelled} if the event was cancelled. It is a `StepFailed`.

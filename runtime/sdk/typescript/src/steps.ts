@@ -448,7 +448,7 @@ export class Steps {
     }
     const drainLeftMs = (this.host.drainDeadline ?? Infinity) - monotonicMs();
     if (!step.parent && drainLeftMs < 2 * records.longestMs + DRAIN_MARGIN_MS) {
-      const reason = "the process stops, and has no time for another step";
+      const reason = "the process is stopping, and has no time for another step";
       this.cx.log.info("the event is given back", { reason });
       throw this.#suspend({ outcome: "release", error: new DOMException(reason, "AbortError") });
     }

@@ -15,8 +15,9 @@ const TICKET = /^t1\.([\w-]{35})(?:\.(\d{1,20}))?$/;
 declare const takes: unique symbol;
 
 /**
- * Names a request whose caller waits for a `Reply`. It is a string, so it fits into an event, a state, an entry or
- * the context of an ask; see {@link isTicket}. It is no secret: only the services that it was made for can reply.
+ * A reply token for a request whose caller is waiting for a `Reply`. It is a string, so you can store it in an event,
+ * state, a map entry or an ask's context; see {@link isTicket}. It is not a secret: only the services that it was
+ * created for can reply.
  */
 export type Ticket<Reply> = string & { readonly [takes]: (reply: Reply) => void };
 
@@ -24,22 +25,22 @@ export type Ticket<Reply> = string & { readonly [takes]: (reply: Reply) => void 
 export type ServiceRef = string | { readonly name: string };
 
 export interface TicketOptions {
-  /** Up to 8 further services that may reply. The service that makes the ticket always may. */
+  /** Up to 8 other services that may reply. The service that creates the ticket always can. */
   services?: readonly ServiceRef[] | undefined;
 }
 
-/** The part of a context that the handler of a request gets: `StateCx<Cart> & HasTicket<Receipt>`. */
+/** The part of a context that a request handler receives: `StateCx<Cart> & HasTicket<Receipt>`. */
 export interface HasTicket<Reply> {
   /**
-   * Makes a ticket for this request. If the handler returns the ticket in place of a reply, the caller waits until a
-   * later handler calls `cx.replyTo`. It gets the outcome `expired` if none has done so `within` this time after
-   * its request, which is at most 90 days. Each attempt gets an equal ticket.
+   * Creates a ticket (a reply token) for this request. If the handler returns the ticket instead of a reply, the caller
+   * waits until a later handler calls `cx.replyTo`. `within` sets how long after the request that may take, up to 90
+   * days; after that, the caller gets the outcome `expired`. Every attempt gets the same ticket.
    */
   ticket(within: Duration, options?: TicketOptions): Ticket<Reply>;
 }
 
 /**
- * Whether a value is a ticket that was not changed on its way. With it, a schema declares a field for a ticket:
+ * Checks whether a value is an unmodified ticket. Use it to declare a ticket field in a schema:
  *
  * ```ts
  * z.custom<Ticket<Receipt>>(isTicket);     // Zod

@@ -7,14 +7,16 @@ const TIMER_MS_MAX = 2 ** 31 - 1;
 const UNIT_MS = { ms: 1, s: 1e3, m: 60e3, h: 3_600e3, d: 86_400e3, w: 604_800e3 };
 type Unit = keyof typeof UNIT_MS;
 
-/** A number of milliseconds, or a text with a unit: `"250ms"`, `"1.5s"`, `"10m"`, `"2h"`, `"7d"`, `"2w"`. */
+/** A number of milliseconds, or a string with a unit: `"250ms"`, `"1.5s"`, `"10m"`, `"2h"`, `"7d"`, `"2w"`. */
 export type Duration = number | `${number}${Unit}`;
 
 /** Whole milliseconds, rounded up. A text may have several parts, as in the settings: `1h 30m`. */
 export function millis(duration: number | string): number {
   const ms = Math.ceil(typeof duration === "string" ? parseDuration(duration) : duration);
   if (!Number.isSafeInteger(ms) || ms < 0) {
-    throw new RangeError(`${duration} is no duration; give milliseconds, or a text such as "10s"`);
+    throw new RangeError(
+      `${duration} is not a duration; pass milliseconds, or a string such as "10s"`,
+    );
   }
   return ms;
 }

@@ -117,7 +117,7 @@ function checkSize(body = ""): void {
   if (body.length * UNIT_BYTES_MAX <= BODY_BYTES_MAX) return;
   const nBytes = utf8Length(body);
   if (nBytes <= BODY_BYTES_MAX) return;
-  const detail = `the request has ${nBytes} bytes; the events of one call may take 1048576 bytes`;
+  const detail = `the request is ${nBytes} bytes; the events of one call are limited to 1048576 bytes`;
   throw new RequestError({ detail, status: 413, code: "T0205", retry: "never" });
 }
 

@@ -64,7 +64,7 @@ test("a forgotten ticket is a dead letter", async () => {
   // @ts-expect-error: only JavaScript can omit the reply.
   const forgetful = service("forgetful").on(Own, (_, cx) => void cx.ticket("1h"));
   await node.start(forgetful);
-  await assert.rejects(node.ask(forgetful, Own, { key: "a", by: 1 }), /has taken a ticket, but/);
+  await assert.rejects(node.ask(forgetful, Own, { key: "a", by: 1 }), /took a ticket, but/);
 });
 
 test("the clock waits for a running ask, and a timeout names the failing service", async () => {

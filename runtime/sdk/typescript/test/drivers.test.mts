@@ -163,7 +163,7 @@ test("only a transaction that the handler has left intact is acknowledged", asyn
   };
   // The successes in between keep the circuit breaker closed.
   const cases: Record<string, [Step, RegExp?]> = {
-    caught: [ignoring("select 1 / 0"), /has caught an SQL error/],
+    caught: [ignoring("select 1 / 0"), /handler caught an SQL error/],
     thrown: [(subject, db) => subject.run(db, "select 1 / 0"), /division by zero/],
     commit: [ignoring("/* a tag */ COMMIT", outside), /has ended/],
     savepoint: [savepoint],
@@ -357,7 +357,7 @@ test("within takes each open transaction as it is, and nothing else", async (t) 
       assert.rejects(node.publish(Noted, "", { within }), { name: "TransactionError", message });
     await refused(ended, /has ended/);
     await refused(driver.pool, /is a pool/);
-    await refused({}, /takes a transaction of/);
+    await refused({}, /takes a pg, .* transaction/);
     assert.throws(() => postgres(ended as never), { name: "PlanError" }, name);
     // A `Queryable` has no way to name the code of an error that lacks the usual fields.
     if (name === "handmade") continue;

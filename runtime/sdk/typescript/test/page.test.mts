@@ -1,4 +1,4 @@
-// Compiles the code of docs/start/typescript.md and runs it.
+// Compiles the code of the TypeScript tutorials in docs/start, and runs it.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";

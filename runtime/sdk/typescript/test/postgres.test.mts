@@ -208,7 +208,7 @@ test("only a transaction that the handler has left intact is acknowledged", asyn
   let loan!: pg.PoolClient;
   // The successes in between keep the circuit breaker closed.
   const cases: Record<string, [(cx: Cx) => unknown, RegExp?]> = {
-    caught: [ignoring("select 1 / 0"), /has caught an SQL error/],
+    caught: [ignoring("select 1 / 0"), /handler caught an SQL error/],
     commit: [ignoring("/* a tag */ COMMIT", outside), /has ended/],
     rollback: [ignoring("rollback", outside), /has ended/],
     savepoint: [ignoring("savepoint a", outside, "select 1 / 0", "rollback to a")],
@@ -420,7 +420,7 @@ test("a service that cannot commit once is refused", () => {
   assert.throws(() => service("a", { ...COUNT, database }), /cannot commit together/);
   assert.throws(() => service("a", { broadcast: true, database }), /cannot broadcast/);
   // @ts-expect-error: a client is no pool.
-  assert.throws(() => postgres(new pg.Client()), /takes a Pool/);
+  assert.throws(() => postgres(new pg.Client()), /takes a pg Pool/);
 });
 
 slowTest("the code of docs/recipes/inbox.md compiles and works", async (t) => {

@@ -67,7 +67,7 @@ suite("tickets and asks", () => {
         [undefined, undefined],
       ],
     );
-    assert.match(node.outcomes[3].error, /only a ticket that this call has made/);
+    assert.match(node.outcomes[3].error, /only a ticket that this call created/);
   });
 
   test("an item of a batch and a reaction reply to tickets, and a watcher does not reply", async (t) => {

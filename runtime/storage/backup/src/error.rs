@@ -29,11 +29,11 @@ pub enum BackupError {
     CorruptedExport { file: String, why: String },
     #[error("the export {file} belongs to another cluster, {cluster}")]
     ForeignExport { file: String, cluster: String },
-    #[error("a directory of further exports has no export and no backup of cluster {cluster}")]
+    #[error("an additional export directory contains no export or backup of cluster {cluster}")]
     NothingOfCluster { cluster: String },
     #[error("a later erasure cannot be applied, because stored data is invalid: {why}")]
     NotErasable { why: String },
-    #[error("the restored cluster needs a new id, but {cluster} is the id of the backup's cluster")]
+    #[error("the restored cluster needs a new ID, but {cluster} is the backup's cluster ID")]
     SameCluster { cluster: String },
     #[error("the location is not valid: {why}")]
     InvalidLocation { why: String },
@@ -42,7 +42,7 @@ pub enum BackupError {
         stale_in.as_secs()
     )]
     Locked { lock: String, stale_in: Duration },
-    #[error("this backup paused for so long that another process has removed its lock")]
+    #[error("this backup paused for so long that another process removed its lock")]
     LockLost,
     #[error("the server does not list an object that was just written, so it cannot be locked")]
     ListingIsStale,
@@ -50,7 +50,7 @@ pub enum BackupError {
     InvalidKey,
     #[error("the backups are encrypted")]
     KeyNeeded,
-    #[error("the backups are encrypted with another key")]
+    #[error("the backups are encrypted with a different key")]
     WrongKey,
     #[error("the backups are not encrypted")]
     NotEncrypted,
@@ -66,7 +66,7 @@ pub enum BackupError {
     RowsTooSlow,
     #[error("the node lacks retained events of topic {topic}, from offset {first} on")]
     MissingEvents { topic: String, first: Offset },
-    #[error("the node has sent invalid data: {why}")]
+    #[error("the node sent invalid data: {why}")]
     InvalidExport { why: String },
     #[error("the log has no entries, so there is nothing to recover")]
     EmptyLog,

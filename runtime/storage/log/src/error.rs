@@ -22,8 +22,8 @@ const REPLACE: &str = "replace this node with one that has a new id. A lone node
 
 /// The advice for corruption that a node repairs. It must suit a check of a stopped node, a failed start, and the log
 /// line of the repair itself.
-const REPAIR: &str = "the repair takes copies from the other nodes of the cluster, and is a part \
-                      of the node's start. A lone node needs a backup: `tidings backup restore`";
+const REPAIR: &str = "the node repairs this at startup with copies from the other nodes. A lone \
+    node needs a backup: `tidings backup restore`";
 
 /// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, Error)]
@@ -52,12 +52,12 @@ pub enum OpenError {
     )]
     OtherNode { found: NodeId, expected: NodeId },
     #[error(
-        "segment {segment} does not belong to this log, it was written by {found}; move files \
-         that were copied into the directory to another place"
+        "segment {segment} does not belong to this log, it was written by {found}; move any \
+         copied files out of the directory"
     )]
     Foreign { segment: u64, found: NodeId },
     #[error(
-        "{file} belongs to another cluster or node; move files that were copied into the directory out of it"
+        "{file} belongs to another cluster or node; move any copied files out of the directory"
     )]
     ForeignFile { file: String },
     #[error("segment {segment} is corrupted at position {position}: {why}; {REPAIR}")]
@@ -232,7 +232,7 @@ pub enum WriteError {
     Io { what: String, source: io::Error },
     #[error("disk full: all prepared segments are used; free some space and restart the node")]
     StorageFull,
-    #[error("a thread of the log has panicked")]
+    #[error("a log thread panicked")]
     Panicked,
 }
 

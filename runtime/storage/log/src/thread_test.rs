@@ -227,5 +227,5 @@ fn a_panic_of_the_writer_is_fatal() {
     let on_fatal = Box::new(move |error: &WriteError| sender.send(error.to_string()).unwrap());
     let handle = spawn(writer, Box::new(|_| panic!("meant to happen")), on_fatal).unwrap();
     handle.submit(log.append(vec![plain(1, 1, 400)], None));
-    assert_eq!(errors.recv_timeout(PATIENCE).unwrap(), "a thread of the log has panicked");
+    assert_eq!(errors.recv_timeout(PATIENCE).unwrap(), "a log thread panicked");
 }

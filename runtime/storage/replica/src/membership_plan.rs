@@ -29,11 +29,12 @@ pub enum RemovalRefused {
     #[error("{0} has not joined and received the whole log yet")]
     NotCaughtUp(NodeId),
     #[error(
-        "{n_voters} voting nodes would remain, which tolerate no more failures than one less; add a \
+        "{n_voters} voting nodes would remain, which tolerate no more failures than one node \
+         fewer would; add a \
          node first, or remove one more"
     )]
     EvenVoters { n_voters: usize },
-    #[error("only {n_up} of the remaining {n_voters} voting nodes are up, which is no majority")]
+    #[error("only {n_up} of the remaining {n_voters} voting nodes are up, which is not a majority")]
     NoMajority { n_up: usize, n_voters: usize },
     #[error("another membership change is in progress; try again in a moment")]
     Busy,

@@ -54,7 +54,8 @@ pub enum OpenError {
     Read(#[from] ReadError),
     /// A file is missing that a start does not read.
     #[error(
-        "{0}; a start repairs that with copies from other nodes. On a lone node, bring the file back, or use a \
+        "{0}; starting the node repairs this with copies from other nodes. On a lone node, put \
+         the file back, or use a \
          backup: `tidings backup restore`"
     )]
     Incomplete(ReadError),
@@ -63,13 +64,14 @@ pub enum OpenError {
     Store(#[from] StoreError),
     /// The file of the store is missing or cannot be used, and the node has no peer.
     #[error(
-        "{0}. No other node has its rows; bring the file back, or use a backup: `tidings backup restore`"
+        "{0}. No other node has its rows; put the file back, or use a backup: `tidings backup restore`"
     )]
     StoreLost(#[source] StoreError),
     /// The store of a stopped node lacks writes that no replay would repeat.
     #[error(
         "the store has the rows up to entry {flushed}, but the checkpoint needs the rows up to entry \
-         {needed}: store/rows.redb is missing or an old copy. A start fetches the rows from other nodes. A lone \
+         {needed}: store/rows.redb is missing or an old copy. Starting the node fetches the rows \
+         from other nodes. A lone \
          node needs a backup: `tidings backup restore`"
     )]
     StoreBehind { flushed: LogIndex, needed: LogIndex },
@@ -85,8 +87,8 @@ pub enum OpenError {
     },
     /// An entry is intact, but was not appended after the previous entry.
     #[error(
-        "entry {index} does not continue the checksum chain of the log: the data directory has \
-         files of different copies; replace this node"
+        "entry {index} does not continue the checksum chain of the log: the data directory mixes \
+         files from different copies; replace this node"
     )]
     BrokenChain { index: LogIndex },
     /// Entries are missing in the middle of the log.

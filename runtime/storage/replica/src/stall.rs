@@ -87,39 +87,38 @@ impl Stall {
 
     /// What an operator can do, in full sentences.
     pub(crate) fn remedy(&self) -> String {
-        const RECOVER: &str = "stop all nodes, and make a new cluster from the data of one: compare \
-                               them with `tidings node recover DIR --dry-run`";
+        const RECOVER: &str = "stop all nodes, and build a new cluster from one node's data: compare them with \
+                               `tidings node recover DIR --dry-run`";
         let nodes = self.names(" and ");
         match self.cause {
             StallCause::NotJoined => {
-                "Check that cluster.nodes names nodes that run and have a leader.".to_owned()
+                "Check that cluster.nodes lists nodes that are running and have a leader.".to_owned()
             }
             StallCause::CutOff => format!(
-                "Use another node, and check the network between this node and {nodes}. If the \
-                 network works, read the log lines of both."
+                "Use another node, and check the network between this node and {nodes}. If the network works, check \
+                 the logs on both sides."
             ),
             StallCause::Halted => format!(
                 "No node can be replaced without a majority. Keep all data directories, {RECOVER}."
             ),
             StallCause::Unreachable => format!(
-                "Start {nodes}. The log lines there say if a setting, a certificate, corruption or \
-                 an old program is in the way. Only if no majority can ever run again, {RECOVER}."
+                "Start {nodes}. The logs there show whether a setting, a certificate, corruption or an outdated \
+                 binary is the cause. As a last resort, if no majority can ever run again, {RECOVER}."
             ),
             StallCause::FirstVoters => {
-                "Give all first nodes the same cluster.nodes, and restart those that you have \
-                 changed."
+                "Give all initial nodes the same cluster.nodes, and restart the ones you changed."
                     .to_owned()
             }
             StallCause::FirstElection => {
                 format!("Start {nodes}, or correct cluster.nodes on all nodes and restart them.")
             }
             StallCause::Forked => format!(
-                "Start all nodes that are down: if a majority has one history, it goes on, and the \
-                 other nodes halt. Otherwise keep all data directories, {RECOVER}."
+                "Start all nodes that are down: if a majority shares one history, it continues, and the other nodes \
+                 halt. Otherwise keep all data directories, {RECOVER}."
             ),
             StallCause::Awaited => format!(
-                "Start {nodes}. Only if that is impossible, give up the events that no other node \
-                 has: see `tidings node continue-without {} --help`.",
+                "Start {nodes}. As a last resort, if that is impossible, give up the events that no other node has: \
+                 see `tidings node continue-without {} --help`.",
                 self.names(" ")
             ),
             StallCause::LoneVoterLost => format!(
@@ -134,21 +133,19 @@ impl Stall {
                 format!("Check the disk of {nodes}, or start a voting node that is down.")
             }
             StallCause::StoreFull => format!(
-                "Free some disk space on {nodes} and check the directory store there, or start a \
-                 voting node that is down."
+                "Free some disk space on {nodes} and check the store directory there, or start a voting node that is \
+                 down."
             ),
             StallCause::CatchingUp => "Wait, or start a voting node that is down.".to_owned(),
             StallCause::Unreadable => format!(
-                "Start the nodes that are down, which may have good copies. If they are lost for \
-                 good, {RECOVER}. It refuses a directory that lacks events; then take another one, \
-                 or restore a backup."
+                "Start the nodes that are down, which may have good copies. If they are lost for good, {RECOVER}. If \
+                 it rejects a directory because events are missing, try another one, or restore a backup."
             ),
             StallCause::NoEntries => format!(
-                "Read the log lines of {nodes} and check the disk there, or start a voting node \
-                 that is down."
+                "Check the logs and the disk on {nodes}, or start a voting node that is down."
             ),
             StallCause::NoElection => {
-                "Check that all nodes reach each other. If the network or the disks are slow, set \
+                "Check that all nodes can reach each other. If the network or the disks are slow, set \
                  replica.timeouts = \"relaxed\" on all nodes."
                     .to_owned()
             }
@@ -173,7 +170,7 @@ impl fmt::Display for Stall {
                 "no majority is left after the halt of {nodes}, whose data contradicts the cluster"
             ),
             StallCause::Unreachable => {
-                write!(f, "there is no majority without {nodes}, and no answer from there")
+                write!(f, "there is no majority without {nodes}, which cannot be reached")
             }
             StallCause::FirstVoters => {
                 write!(f, "{nodes} were started with different nodes in cluster.nodes")
@@ -183,7 +180,7 @@ impl fmt::Display for Stall {
             }
             StallCause::Forked => write!(
                 f,
-                "the logs of {nodes} have different histories, as after a restore from old copies"
+                "the logs of {nodes} have different histories, for example after a restore from old copies"
             ),
             StallCause::Awaited => write!(
                 f,
@@ -193,8 +190,8 @@ impl fmt::Display for Stall {
                 write!(f, "the only voter has lost the end of its log, and {nodes} cannot vote")
             }
             StallCause::DiskFull => write!(f, "there is no disk space for the log of {nodes}"),
-            StallCause::DiskStalls => write!(f, "no write of {nodes} reaches the disk"),
-            StallCause::StoreFull => write!(f, "the rows of {nodes} do not reach the disk"),
+            StallCause::DiskStalls => write!(f, "writes on {nodes} are not reaching the disk"),
+            StallCause::StoreFull => write!(f, "rows on {nodes} are not reaching the disk"),
             StallCause::CatchingUp => write!(f, "{nodes} must catch up with the leader first"),
             StallCause::Unreadable => write!(
                 f,
@@ -204,7 +201,7 @@ impl fmt::Display for Stall {
                 write!(f, "the leader gets answers from {nodes}, but no entry is stored there")
             }
             StallCause::NoElection => {
-                write!(f, "a majority of the nodes answers, but elects no leader")
+                write!(f, "a majority of the nodes responds, but cannot elect a leader")
             }
         }
     }

@@ -138,7 +138,7 @@ Exit codes:
   2   bad usage
   3   the answer is no (status --until-healthy, node safe-to-stop)
   4   timeout, or the outcome is unknown
-  78  the configuration or the data directory cannot be used";
+  78  unusable configuration or data directory";
 
 /// Event-driven microservices as supervised actors on one durable log.
 #[derive(Debug, Parser)]
@@ -171,16 +171,16 @@ pub(crate) enum Command {
     /// Run example services on three nodes, and keep killing the leader
     #[cfg(feature = "devtools")]
     Demo(demo::Args),
-    /// Make a service with a test and a project file, in a new folder
+    /// Create a service with a test and a project file in a new directory
     New(new::Args),
     /// Run a node without services, until SIGTERM or Ctrl-C
     Serve(serve::Args),
     Up(up::Args),
     /// Stop all instances and nodes of a cluster
     Down(down::Args),
-    /// Show the nodes and instances of a cluster with their processes
+    /// List a local cluster's nodes and instances, with their processes
     Ps(ps::Args),
-    /// Print the log lines of a node, an instance or a service
+    /// Print the logs of a node, an instance or a service
     Logs(logs::Args),
     /// Inject faults into a local cluster: kill, pause, revive, partition, heal
     #[command(subcommand)]
@@ -195,10 +195,10 @@ pub(crate) enum Command {
     Attached(detached::Args),
     /// Publish events to a topic
     Publish(publish::Args),
-    /// Print events of one or more topics, by default only new ones
+    /// Print events from one or more topics; only new ones by default
     Tail(tail::Args),
     Consume(consume::Args),
-    /// Single events: show how they were handled, cancel them, wait for a reply, list scheduled ones
+    /// Events: trace, cancel, wait for a reply, list scheduled events
     #[command(subcommand)]
     Event(event::Command),
     /// Topics: list, show, create, set retention
@@ -207,13 +207,13 @@ pub(crate) enum Command {
     /// Schemas of event types: list, show, register, check a change, print AsyncAPI
     #[command(subcommand)]
     Schema(schema::Command),
-    /// Services: list, show, pause, seek, retry, restart, list their instances
+    /// Services: list, show, pause, seek, retry, restart, list instances
     #[command(subcommand, visible_alias = "s")]
     Service(service::Command),
     /// Nodes: list, add, replace, drain, remove, check, recover, certificates
     #[command(subcommand, visible_alias = "n")]
     Node(node::Command),
-    /// Cells, which are clusters that share topics: list, move partitions
+    /// Cells (clusters that share topics): list, move partitions
     #[command(subcommand)]
     Cell(cell::Command),
     /// Credentials and roles: create, list, allow, deny, rotate, revoke, audit
@@ -225,7 +225,7 @@ pub(crate) enum Command {
     /// Dead letters: events a service could not handle
     #[command(subcommand, visible_alias = "dlq")]
     Dead(dead::Command),
-    /// State and timers of the keys of a stateful service: get, list, set, remove
+    /// Per-key state and timers of stateful services: get, list, set, remove
     #[command(subcommand)]
     State(state::Command),
     /// Workflow runs: list, show, get a result, signal, cancel, resume
@@ -236,7 +236,7 @@ pub(crate) enum Command {
     Schedule(schedule::Command),
     Erase(erase::Args),
     Backup(backup::Args),
-    /// Show the health of the cluster, and what to do about its problems
+    /// Show cluster health and how to fix any problems
     Status(status::Args),
     #[cfg(feature = "devtools")]
     Verify(verify::Args),

@@ -10,7 +10,7 @@ const SECTIONS: [(&str, &[&str]); 7] = [
     ("Manage services", &["service", "workflow", "dead", "state"]),
     ("Operate a cluster", &["node", "cell", "credential", "config", "backup"]),
     ("Run a cluster on this machine", &["up", "down", "ps", "logs", "scale", "restart"]),
-    ("Test failures and speed", &["chaos", "verify", "bench"]),
+    ("Run chaos tests and benchmarks", &["chaos", "verify", "bench"]),
 ];
 
 /// The title of the last section, which has every command that no other section names.

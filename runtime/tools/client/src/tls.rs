@@ -21,7 +21,7 @@ pub(crate) fn connector(ca_file: &Path) -> Result<TlsConnector, Box<dyn Error + 
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(authorities);
     if roots.is_empty() {
-        return Err("no certificate authority was found; name a PEM file in client.ca_file".into());
+        return Err("no certificate authority was found; set client.ca_file to a PEM file".into());
     }
     let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
     let builder = builder.with_safe_default_protocol_versions()?.with_root_certificates(roots);

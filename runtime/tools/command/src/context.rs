@@ -24,16 +24,16 @@ const SERVER_KEYS: [&str; 4] = ["client.server", "http.address", "http.port", "c
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub struct Global {
-    /// URL of the node for client commands, as http://host:port; or several, with commas
+    /// Node URL for client commands, as http://host:port; separate several with commas
     #[arg(long, global = true, value_name = "URL")]
     server: Option<String>,
-    /// Which cell of `tidings up --cells` the command is for
+    /// Cell to connect to, in a cluster started by `tidings up --cells`
     #[arg(long, global = true, value_name = "NUMBER")]
     cell: Option<u16>,
-    /// File with the token that a node requires; client commands also take the secret of a credential
+    /// File containing the node's token; client commands also accept a credential's secret
     #[arg(long, global = true, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Timeout of one request
+    /// Timeout per request
     #[arg(long, global = true, value_name = "DURATION")]
     timeout: Option<String>,
     /// Configuration file
@@ -50,16 +50,16 @@ pub struct Global {
 /// Flags of commands that run a node or show its configuration.
 #[derive(Debug, Default, Args)]
 pub struct NodeFlags {
-    /// Which node of cluster.nodes this is, such as 2 or n2
+    /// This node's entry in cluster.nodes, such as 2 or n2
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     /// HTTP port
     #[arg(long, value_name = "PORT")]
     pub port: Option<u16>,
-    /// Data directory of the node
+    /// The node's data directory
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// Address to listen on; addresses other than loopback need a token
+    /// Address to listen on; non-loopback addresses require a token
     #[arg(long, value_name = "ADDRESS")]
     address: Option<String>,
     /// Log level, or directives such as info,tidings_node=debug
@@ -229,10 +229,10 @@ impl Context {
         let is_configured = SERVER_KEYS.iter().any(|key| loaded.origin(key) != Origin::Default);
         let mut config = loaded.config;
         if is_configured && self.cell.is_some() {
-            let what = "--cell and the settings both say which nodes to ask".to_owned();
+            let what = "--cell and the settings both specify which nodes to connect to".to_owned();
             return Err(CliError::Usage {
                 what,
-                help: "leave out --cell, or --server and --config",
+                help: "leave out either --cell, or --server and --config",
             });
         }
         if !is_configured && let Some(nodes) = cluster_nodes(&find_dir()?)? {
@@ -280,7 +280,8 @@ pub fn parse_n_nodes(text: &str) -> Result<u16, String> {
     match text.parse() {
         Ok(n_nodes @ (1 | 3 | 5 | 7 | 9)) => Ok(n_nodes),
         Ok(2 | 4 | 6 | 8) => {
-            let why = "an even number of nodes tolerates no more failures than one node fewer";
+            let why =
+                "an even number of nodes tolerates no more failures than the next lower odd number";
             Err(format!("{why}; use 1, 3, 5, 7 or 9"))
         }
         _ => Err("it must be 1, 3, 5, 7 or 9".to_owned()),

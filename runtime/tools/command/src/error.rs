@@ -127,10 +127,10 @@ impl From<LaunchError> for CliError {
             LaunchError::NoFreePorts { .. } => ("T0616", "choose ports with --port".into()),
             LaunchError::NotSignalled { .. } => ("T0615", "it may belong to another user".into()),
             LaunchError::ChildLeft { log, .. } => {
-                ("T0615", format!("`fuser {}` names the process; end it", log.display()))
+                ("T0615", format!("`fuser {}` shows the process; stop it", log.display()))
             }
             LaunchError::NotKilled { .. } => {
-                ("T0615", "its disk may not respond; try again later".into())
+                ("T0615", "its disk may be unresponsive; try again later".into())
             }
             LaunchError::NotStarted { dir, status, .. } if status.success() => {
                 let up = command_for(&dir, "tidings up");
@@ -150,7 +150,7 @@ impl From<LaunchError> for CliError {
             LaunchError::Project { .. } => {
                 return Self::Usage {
                     what,
-                    help: "docs/recipes/project.md describes the project file",
+                    help: "docs/reference/project.md describes the project file",
                 };
             }
             LaunchError::NoService { .. } => {
@@ -189,11 +189,11 @@ impl From<LaunchError> for CliError {
                 ("T0607", format!("it keeps running: see `{logs}`; `{kill}` ends it"))
             }
             LaunchError::SurgeFailed { log, .. } => {
-                let remedy = "if the program cannot run beside its old instances, give it a `port` or `surge = false` in the project file";
+                let remedy = "if the program cannot run alongside its old instances, give it a `port` or `surge = false` in the project file";
                 ("T0614", format!("{} has its output; {remedy}", log.display()))
             }
             LaunchError::NotVoting { .. } => {
-                ("T0619", "they continue; `tidings status -w` shows how far they are".into())
+                ("T0619", "they continue; `tidings status -w` shows their progress".into())
             }
         };
         Self::Node { exit: 1, code, what, help }

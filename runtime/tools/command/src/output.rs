@@ -15,7 +15,7 @@ use crate::error::CliError;
 /// Output format
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// For people
+    /// Human-readable text
     #[default]
     Table,
     /// One JSON value on one line

@@ -90,11 +90,9 @@ pub fn not_started(error: Error) -> CliError {
             "T0108",
             "`tidings node add`, start the new node, then `tidings node replace NODE --with NEW`",
         ),
-        Error::Start(error) if error.is_of_other_version() => (
-            ConfigError::EXIT,
-            "T0108",
-            "keep the directory, and start the release that has written it",
-        ),
+        Error::Start(error) if error.is_of_other_version() => {
+            (ConfigError::EXIT, "T0108", "keep the directory, and start the release that wrote it")
+        }
         Error::Start(StartError::Open(_) | StartError::Replica(_)) => (
             ConfigError::EXIT,
             "T0108",
@@ -103,7 +101,7 @@ pub fn not_started(error: Error) -> CliError {
         Error::Start(StartError::NoClusterSettings { .. }) => (
             ConfigError::EXIT,
             "T0115",
-            "start it with the settings of its cluster: `tidings serve --config FILE`",
+            "start it with its cluster's settings: `tidings serve --config FILE`",
         ),
         Error::Start(StartError::Cell(_)) => {
             (ConfigError::EXIT, "T0114", "docs/operations/cells.md explains the settings")
@@ -114,7 +112,7 @@ pub fn not_started(error: Error) -> CliError {
         Error::Start(StartError::Link(LinkError::Certs(_))) => (
             ConfigError::EXIT,
             "T0111",
-            "`tidings node certs create` makes certificates, `tidings node certs show` checks them",
+            "`tidings node certs create` creates certificates, `tidings node certs show` checks them",
         ),
         Error::Start(StartError::Link(LinkError::Listen { .. })) => {
             (1, "T0112", "stop the process that uses the port, or change cluster.nodes everywhere")

@@ -51,19 +51,19 @@ this build is not optimized, so it is many times slower than a release build
 /// The benchmarks.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Publish as fast as possible: durably stored events per second
+    /// Measure publish throughput: durably stored events per second
     Publish(publish::Args),
     #[command(about = e2e::ABOUT.lines().next(), long_about = e2e::ABOUT)]
     E2e(e2e::Args),
-    /// Publish at a steady rate: age of each event when its handler starts
+    /// Measure latency from publish to handler start, at a steady rate
     Latency(latency::Args),
-    /// Ask a stateful service, one request at a time: time until its reply, compared with a publish
+    /// Measure request-reply latency to a stateful service, one request at a time, compared with a publish
     Ask(ask::Args),
-    /// Compare the CPU time for each entry and request in small and large maps and asks
+    /// Compare CPU time per entry and per request in small and large maps and asks
     Sizes(sizes::Args),
-    /// Write and fdatasync as the log does: the upper bound for durable publishes
+    /// Measure write and fdatasync as the log uses them: the upper bound for durable publishes
     Disk(disk::Args),
-    /// A further node of a benchmark; started by `e2e`
+    /// An additional benchmark node; started by `e2e`
     #[command(hide = true)]
     Member(member::Args),
     /// A publisher, counter or reader; started by the comparison with Kafka

@@ -102,7 +102,7 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
     }
     if args.kill_interval().is_some() {
         let what = "--kill-every needs at least 3 nodes".to_owned();
-        return Err(CliError::Usage { what, help: "leave out --nodes" });
+        return Err(CliError::Usage { what, help: "omit --nodes" });
     }
     process::run(run_one_node(context, args, with_own_directory(loaded)))
 }

@@ -99,14 +99,14 @@ pub struct Args {
 enum Command {
     #[command(flatten)]
     Run(Run),
-    /// Check the recorded history of an earlier run again
+    /// Recheck the recorded history of an earlier run
     History {
-        /// The history, such as .tidings/verify/8123.jsonl
+        /// History file, such as .tidings/verify/8123.jsonl
         file: PathBuf,
-        /// The run was one of `verify bank` or `verify cells`, whose books lie beside the history
+        /// The history is from `verify bank` or `verify cells`, and the books are next to it
         #[arg(long)]
         bank: bool,
-        /// The run was one of `verify jobs`, whose ledger lies beside the history
+        /// The history is from `verify jobs`, and the ledger is next to it
         #[arg(long, conflicts_with = "bank")]
         jobs: bool,
     },

@@ -41,9 +41,9 @@ pub enum LaunchError {
     NoFreePorts { searched: Range<u16> },
     #[error("cannot signal {name} (process {pid}): {cause}")]
     NotSignalled { name: ProcessName, pid: Pid, cause: io::Error },
-    #[error("{name} still runs {waited:?} after SIGKILL, as process {pid}")]
+    #[error("{name} is still running {waited:?} after SIGKILL, as process {pid}")]
     NotKilled { name: ProcessName, pid: Pid, waited: Duration },
-    #[error("{name} has ended, but a process that it started still has {} open", log.display())]
+    #[error("{name} exited, but a process that it started still has {} open", log.display())]
     ChildLeft { name: ProcessName, log: PathBuf },
     /// `log` has the last lines of the node's log, each after a line break.
     #[error("{node} did not start: `{program}` ended with {status}{log}")]
@@ -70,11 +70,11 @@ pub enum LaunchError {
     )]
     InstanceEnded { dir: PathBuf, instance: InstanceName, status: Option<ExitStatus>, log: String },
     /// The cluster has refused one of its groups.
-    #[error("{instance} was refused and has been stopped: {reason}")]
+    #[error("{instance} was rejected and has been stopped: {reason}")]
     InstanceRefused { dir: PathBuf, instance: InstanceName, reason: String },
     #[error("{instance} is not ready {reason}{log}")]
     InstanceNotReady { dir: PathBuf, instance: InstanceName, reason: String, log: String },
-    #[error("the new version has failed, and the old instances keep running: {cause}")]
+    #[error("the new version failed, and the old instances keep running: {cause}")]
     SurgeFailed { log: PathBuf, cause: Box<Self> },
 }
 

@@ -131,7 +131,7 @@ impl NodeProcess {
         match async { started?.wait(timeout).await }.await {
             Ok(Some(status)) if status.success() => Ok(()),
             Ok(Some(status)) => Err(format!("ended with {status}")),
-            Ok(None) => Err(format!("did not end within {timeout:?}")),
+            Ok(None) => Err(format!("did not finish within {timeout:?}")),
             Err(error) => Err(format!("cannot be started: {error}")),
         }
     }

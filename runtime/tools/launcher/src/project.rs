@@ -1,6 +1,6 @@
 //! The project file, which lists the programs of a system and the number of their instances.
 //!
-//! `docs/recipes/project.md` describes its keys.
+//! `docs/reference/project.md` describes its keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -502,13 +502,13 @@ impl ProjectService {
             env.insert(variable("node.drain_timeout"), text);
         }
         if name.as_str().contains('.') || name.as_str().parse::<NodeId>().is_ok() {
-            return Err("the name of a service must not have a dot, or look like n1".to_owned());
+            return Err("a service name must not contain a dot or look like n1".to_owned());
         }
         let Some((program, arguments)) = command.split_first().filter(|it| !it.0.is_empty()) else {
             return Err("`command` needs a program, as in [\"target/release/billing\"]".to_owned());
         };
         if let Some(name) = RESERVED_KEYS.map(variable).iter().find(|it| env.contains_key(*it)) {
-            return Err(format!("`env` must not set {name}, because tidings decides it"));
+            return Err(format!("`env` must not set {name}, because tidings sets it"));
         }
         if protocol == Protocol::Http && data_dir {
             return Err("`data_dir` does not apply to the protocol \"http\"".to_owned());
@@ -575,7 +575,7 @@ fn settings_of_nodes(
     let mut names = tables.chain(settings.webhooks.keys()).chain(headers);
     if let Some(name) = names.find(|name| name.contains(['_', '.'])) {
         return Err(format!(
-            "the name {name} has a `_` or a dot, so its table must be in the settings of the nodes"
+            "the name {name} contains a `_` or a dot, so its table must be in the node settings"
         ));
     }
     Ok((settings, variables))
@@ -653,7 +653,7 @@ mod tests {
             ("nodes = 2".to_owned(), "must be 1, 3, 5, 7 or 9"),
             ("[services.a]\ncommand = []".to_owned(), "[services.a]: `command` needs a program"),
             ("[services.n1]\ncommand = ['a']".to_owned(), "look like n1"),
-            ("[services.'a.b']\ncommand = ['a']".to_owned(), "must not have a dot"),
+            ("[services.'a.b']\ncommand = ['a']".to_owned(), "must not contain a dot"),
             (service("replicas = 2"), "line 3"),
             (service("[dependencies.a]\ncommand = ['a']"), "of a service and of a dependency"),
             (service("env = { A = '{db.port}' }"), "needs [dependencies.db] with a `port`"),

@@ -214,7 +214,7 @@ pub async fn wait_until_ready(
         }
         let Some((node, reason)) = waiting else { return Ok(began.elapsed()) };
         if began.elapsed() > READY_TIMEOUT {
-            let reason = reason.unwrap_or_else(|| "it does not run".to_owned());
+            let reason = reason.unwrap_or_else(|| "it is not running".to_owned());
             let dir = cluster.dir().to_owned();
             return Err(LaunchError::NotReady { dir, node, waited: READY_TIMEOUT, reason });
         }

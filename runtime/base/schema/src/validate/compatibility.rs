@@ -112,7 +112,7 @@ fn try_covers(
     let written = canonical(closed.clone())?;
     // Every reader covers a writer without values.
     if written.satisfiability() == Satisfiability::No {
-        return unknown("the schema of the writer accepts no value");
+        return unknown("the writer's schema accepts no value");
     }
     let accepted = with_defined_root(reader.accepted.clone());
     let certain = certain(accepted.clone());
@@ -131,7 +131,7 @@ fn try_covers(
         Containment::Yes => {
             unknown("it depends on aliases or on a custom decoder that no schema shows")
         }
-        Containment::Unknown(_) => unknown("the schemas are too complex to be compared"),
+        Containment::Unknown(_) => unknown("the schemas are too complex to compare"),
     }
 }
 
@@ -285,7 +285,7 @@ fn first_error(
     let [errors, of_writer] = [reader, writer].map(|it| it.errors(payload.to_string().as_bytes()));
     match errors.iter().find(|error| of_writer.iter().all(|it| it.pointer != error.pointer)) {
         Some(error) if is_written => format!("{error}, but an event can be {payload}"),
-        Some(error) => format!("{error}, which some events do not obey"),
-        None => "some events do not match the schema of the reader".to_owned(),
+        Some(error) => format!("{error}, which some events violate"),
+        None => "some events do not match the reader's schema".to_owned(),
     }
 }

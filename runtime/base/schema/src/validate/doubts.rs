@@ -53,7 +53,7 @@ pub(crate) fn narrowed_texts(read: &Value, written: &Value) -> Option<String> {
             None => written.pointers.contains(pointer),
         }
     })?;
-    Some(format!("#/data{pointer} may have texts or keys that the reader cannot decode"))
+    Some(format!("#/data{pointer} may contain strings or keys that the reader cannot decode"))
 }
 
 /// Describes an untagged enum whose variants have another order. An untagged enum takes the first variant that fits, so
@@ -75,7 +75,8 @@ pub(crate) fn reordered_variants(read: &Value, written: &Value) -> Option<String
         })
     })?;
     Some(format!(
-        "the untagged variants of #/data{pointer} have another order, so a value may change its variant"
+        "the untagged variants of #/data{pointer} are in a different order, so a value may \
+         change its variant"
     ))
 }
 

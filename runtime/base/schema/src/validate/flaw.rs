@@ -13,7 +13,7 @@ pub enum Flaw {
     Invalid(String),
     #[error("names draft 4, which is not supported; use a draft from 6 to 2020-12")]
     OldDraft,
-    #[error("names another draft than the root; give the root the same $schema")]
+    #[error("uses a different draft than the root; give the root the same $schema")]
     OtherDraft,
     #[error("is not supported; use $ref")]
     DynamicReference,

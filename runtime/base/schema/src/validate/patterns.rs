@@ -205,9 +205,9 @@ fn is_balanced(pattern: &str) -> bool {
 fn why_not_compiled(pattern: &str, n_bytes_max: usize) -> String {
     let mut after_backslashes = pattern.split('\\').skip(1);
     if ["(?=", "(?!", "(?<=", "(?<!"].iter().any(|it| pattern.contains(it)) {
-        "lookaround can take any time".to_owned()
+        "lookaround can take unbounded time".to_owned()
     } else if after_backslashes.any(|rest| rest.starts_with(|it| matches!(it, '1'..='9' | 'k'))) {
-        "a backreference can take any time".to_owned()
+        "a backreference can take unbounded time".to_owned()
     } else {
         format!("it needs more than {} KiB, or its syntax is not supported", n_bytes_max / 1024)
     }

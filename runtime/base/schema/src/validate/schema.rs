@@ -37,7 +37,8 @@ pub enum InvalidSchema {
     #[error("schema cannot be used: {pointer} {flaw}")]
     Flawed { pointer: String, flaw: Flaw },
     #[error(
-        "the document has no keyword of JSON Schema, so it would accept every event; is it an event itself?"
+        "the document has no JSON Schema keywords, so it would accept every event; is it an \
+         event itself?"
     )]
     NoKeyword,
     #[error("schema cannot be used: {0}")]
@@ -201,7 +202,8 @@ fn closed_warning(form: &NormalForm<'_>) -> Option<String> {
         .flat_map(|it| [it.get("additionalProperties"), it.get("unevaluatedProperties")]);
     let pointer = form.origin_of(for_unknown_fields.flatten().find(|it| **it == false)?);
     Some(format!(
-        "#{pointer:.TEXT_CHARS_MAX$} forbids unknown fields, so events may be refused once their publisher adds a \
+        "#{pointer:.TEXT_CHARS_MAX$} forbids unknown fields, so events may be rejected once \
+         their publisher adds a \
          field; with zod, use z.object and io: \"input\", and with pydantic, leave out extra=\"forbid\""
     ))
 }

@@ -152,7 +152,7 @@ impl Actor for WorkerActor {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the constructor of the service exceeded its timeout of {WORKER_START_TIMEOUT:?}")]
+#[error("the service's constructor exceeded its timeout of {WORKER_START_TIMEOUT:?}")]
 struct StartTimeout;
 
 /// The handler exceeded the timeout of its event.

@@ -140,13 +140,14 @@ pub enum CancelError {
         service: String,
     },
     /// The key is empty.
-    #[error("the key is empty; cancel an event without a key by its offset or its id")]
+    #[error("the key is empty; cancel an event without a key by its offset or ID")]
     EmptyKey,
     /// Another broker stores the topic. It keeps only a position for each partition, so a cancelled event would return
     /// after a restart.
     #[error(
-        "a broker stores the topic {topic}, so its events cannot be cancelled; let the handler look up whether its work \
-         is still wanted, or give a running or failing event up with `tidings service dead-letter`"
+        "a broker stores the topic {topic}, so its events cannot be cancelled; have the handler \
+         check whether its work is still needed, or give up on a running or failing event with \
+         `tidings service dead-letter`"
     )]
     AtBroker {
         /// The name of the topic.

@@ -138,7 +138,7 @@ pub enum ReadStateError {
     #[error("the cluster has no stateful service with this name")]
     NotStateful,
     /// An instance can read only the groups that its credential names.
-    #[error("the credential of this instance does not name the service")]
+    #[error("this instance's credential does not name the service")]
     Forbidden,
     /// Another cell has the state of the key, and has not answered.
     #[error("the owner of partition {partition} does not answer: {reason}")]
@@ -159,7 +159,8 @@ pub enum ReadStateError {
     StaleRevision,
     /// The ask has not ended, or its answers were handled, erased or reset.
     #[error(
-        "the service has no ended ask with this id; the ask is still open, or its answers were handled, erased or reset"
+        "the service has no finished ask with this ID; the ask is still open, or its answers \
+         were handled, erased or reset"
     )]
     AskGone,
     /// The query breaks a limit, so it always fails.
@@ -219,6 +220,6 @@ impl ReadStateError {
 
     /// A read for which no leader has answered.
     pub fn no_leader() -> Self {
-        Self::unavailable("no leader has answered in time")
+        Self::unavailable("no leader answered in time")
     }
 }

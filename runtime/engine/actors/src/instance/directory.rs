@@ -36,15 +36,15 @@ pub enum DataDir {
 pub enum DataDirError {
     #[error("cannot use the data directory {}: {error}", dir.display())]
     Io { dir: PathBuf, error: io::Error },
-    #[error("another process uses the data directory {}; give each instance its own", dir.display())]
+    #[error("another process is using the data directory {}; give each instance its own", dir.display())]
     InUse { dir: PathBuf },
     #[error(
         "{} is the data directory of a node; give the instance another node.data_dir, or none", dir.display()
     )]
     OfNode { dir: PathBuf },
     #[error(
-        "the read models in {} come from the cluster {stored}, and the instance has reached the cluster \
-         {reached}; check the addresses, or choose a new directory to build them again", dir.display()
+        "the read models in {} come from the cluster {stored}, but the instance connected to the \
+         cluster {reached}; check the addresses, or choose a new directory to rebuild them", dir.display()
     )]
     OtherCluster { dir: PathBuf, stored: String, reached: ClusterId },
 }

@@ -85,7 +85,8 @@ pub enum ConnectError {
     #[error(transparent)]
     Refused(Refusal),
     #[error(
-        "no node has admitted this instance within {INSTANCE_START_TIMEOUT:?}: {problems}. TIDINGS_CONNECT must \
+        "no node admitted this instance within {INSTANCE_START_TIMEOUT:?}: {problems}. \
+         TIDINGS_CONNECT must \
          name the addresses on which the nodes listen for instances (`instances.listen`)"
     )]
     Timeout { problems: String },
@@ -263,8 +264,8 @@ impl Uplink {
             return None;
         }
         Some(format!(
-            "no address in TIDINGS_CONNECT has led to {}; this instance cannot work while one of these \
-             nodes leads, so the addresses must reach all nodes",
+            "no address in TIDINGS_CONNECT reaches {}; this instance cannot work while one of \
+             these nodes is the leader, so the addresses must reach all nodes",
             unreached.join(", ")
         ))
     }
@@ -401,7 +402,7 @@ impl Uplink {
         let first = self.admit(greeting.cluster, &admission);
         if (first.instance, first.incarnation) != (admission.instance, admission.incarnation) {
             return Err(io::Error::other(format!(
-                "{} knows this instance under another id",
+                "{} knows this instance under a different ID",
                 greeting.node
             ))
             .into());

@@ -79,12 +79,13 @@ pub enum BadAsk {
     TooMany,
     #[error("context of {n_bytes} bytes exceeds {ASK_CONTEXT_BYTES_MAX} bytes")]
     ContextTooLarge { n_bytes: usize },
-    #[error("a request of an ask cannot have a chosen id, because a duplicate would get no answer")]
+    #[error("an ask's request cannot have a custom ID, because a duplicate would get no answer")]
     ChosenId,
-    #[error("a request of an ask cannot be published later; set a timer, and ask when it fires")]
+    #[error("an ask's request cannot be scheduled for later; set a timer, and ask when it fires")]
     Delayed,
     #[error(
-        "a broker stores the topic {topic}, and asks do not cross brokers yet; a topic in the log of tidings works"
+        "a broker stores the topic {topic}, and asks do not cross brokers yet; use a topic in \
+         the built-in log"
     )]
     AtBroker { topic: TopicName },
     #[error("{reason}")]

@@ -10,7 +10,7 @@ use tidings_types::limits::SERVICE_HANGS_AFTER;
 #[non_exhaustive]
 pub enum ServiceFailure {
     /// A worker or a task has kept crashing for as long as the author allows.
-    #[error("{group} has kept crashing for {limit:?}, which is its `escalate_after`: {reason}")]
+    #[error("{group} kept crashing for {limit:?}, which is its `escalate_after`: {reason}")]
     Escalated {
         /// The group of the service.
         group: String,

@@ -31,7 +31,7 @@ pub enum MoveError {
     Refused(#[from] MoveRefused),
     #[error(transparent)]
     Link(LinkError),
-    #[error("cell {0} no longer has the data that it had confirmed, so the copy begins again")]
+    #[error("cell {0} no longer has the data that it confirmed, so the copy restarts")]
     Lost(u16),
     #[error("cell {cell} cannot store the data: {reason}")]
     Blocked { cell: u16, reason: String },

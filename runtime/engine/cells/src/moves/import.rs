@@ -470,8 +470,9 @@ async fn report_if_incomplete(link: &CellLink, attempt: u64) {
         incoming.filter(|it| it.attempt == attempt && it.phase < IncomingPhase::Complete);
     if let Some(Incoming { from, .. }) = incomplete.as_deref() {
         link.report_loss(format!(
-            "This cell was restored, and the broker no longer has all data of the partitions that cell {from} has \
-             moved to it since. No cell handles them. Restore a later backup of this cell."
+            "This cell was restored, and the broker no longer has all the data for the \
+             partitions that cell {from} has since moved here. No cell handles them. Restore a \
+             later backup of this cell."
         ));
     }
 }

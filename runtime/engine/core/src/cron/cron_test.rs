@@ -165,7 +165,11 @@ fn expressions_of_other_schedulers_get_their_translation() {
         assert_advice(foreign, "UTC", &format!("did you mean {own:?}?"));
         assert!(parse(own, "UTC").is_ok());
     }
-    assert_advice("CRON_TZ=Asia/Tokyo 0 2 * * *", "UTC", r#"give "Asia/Tokyo" as the zone"#);
+    assert_advice(
+        "CRON_TZ=Asia/Tokyo 0 2 * * *",
+        "UTC",
+        r#"set "Asia/Tokyo" as the schedule's time zone"#,
+    );
     assert_advice("0 24 * * *", "UTC", r#"the hour is "24", but it takes 0 to 23"#);
     assert_advice("0 2 * * monday", "UTC", "SUN to SAT");
     assert_advice("", "UTC", "five fields");
@@ -181,6 +185,6 @@ fn a_wrong_zone_gets_the_nearest_name() {
         assert_advice("@daily", wrong, &format!("did you mean {right:?}?"));
     }
     for wrong in ["CEST", "+02:00", "GMT+2", "", "Etc/Unknown"] {
-        assert_advice("@daily", wrong, "a name of the IANA database");
+        assert_advice("@daily", wrong, "an IANA time zone name");
     }
 }

@@ -25,14 +25,12 @@ pub(super) fn check_expression(expression: &str) -> Result<croner::Cron, String>
         return parse_pattern(nickname).map_err(|_| advice.to_owned());
     }
     if let Some((_, zone)) = fields.first().and_then(|first| first.split_once("TZ=")) {
-        return Err(format!(
-            "give {zone:?} as the zone of the schedule, and not in its expression"
-        ));
+        return Err(format!("set {zone:?} as the schedule's time zone, not in its expression"));
     }
     let mut mistakes = Vec::from_iter(drop_extra_fields(&mut fields));
     let mut fields: [String; 5] = fields.try_into().map_err(|_| {
         format!(
-            "it needs the five fields {FIELDS_TEXT}, such as \"30 2 * * *\" for 02:30 on each day"
+            "it needs the five fields {FIELDS_TEXT}, such as \"30 2 * * *\" for 02:30 every day"
         )
     })?;
     mistakes.extend(replace_question_marks(&mut fields));
@@ -173,7 +171,13 @@ pub(super) fn advise_zone(wanted: &str, zones: &TimeZoneDatabase) -> String {
     let names = zones.available().map(|name| name.as_str().to_owned());
     let places = names.filter(|name| name.contains('/') && !name.starts_with("Etc/"));
     match places.map(|name| (similarity(&name), name)).max_by(|a, b| a.0.total_cmp(&b.0)) {
-        Some((similarity, name)) if similarity >= SIMILARITY_MIN && wanted.len() > ABBREVIATION_BYTES_MAX => format!("did you mean {name:?}?"),
-        _ => "use \"UTC\" or a name of the IANA database, such as \"Europe/Berlin\" or \"America/New_York\"".to_owned(),
+        Some((similarity, name))
+            if similarity >= SIMILARITY_MIN && wanted.len() > ABBREVIATION_BYTES_MAX =>
+        {
+            format!("did you mean {name:?}?")
+        }
+        _ => "use \"UTC\" or an IANA time zone name, such as \"Europe/Berlin\" or \
+            \"America/New_York\""
+            .to_owned(),
     }
 }

@@ -46,7 +46,8 @@ pub enum CertsError {
     #[error("{path} is not valid: {problem}")]
     Invalid { path: PathBuf, problem: String },
     #[error(
-        "{0} exists already; with a new authority, the nodes of this cluster could not connect"
+        "{0} already exists; a new certificate authority would prevent this cluster's nodes from \
+         connecting"
     )]
     Exists(PathBuf),
 }

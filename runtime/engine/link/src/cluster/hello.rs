@@ -65,11 +65,11 @@ pub(crate) enum Refusal {
     OtherTimeouts(NodeId, NodeId),
     #[error("two processes run as {0}; only the one that started last is accepted")]
     Superseded(NodeId),
-    #[error("{0} is unknown, and has not said where it listens; name it in cluster.nodes")]
+    #[error("{0} is unknown and did not advertise an address; add it to cluster.nodes")]
     Unknown(NodeId),
-    #[error("{0} was removed from the cluster; start a new node with an id that was never used")]
+    #[error("{0} was removed from the cluster; start a new node with an ID that was never used")]
     Removed(NodeId),
-    #[error("{0} must wait for {1} to connect, because its id is smaller")]
+    #[error("{0} must wait for {1} to connect, because its ID is smaller")]
     WrongWay(NodeId, NodeId),
     #[error("the certificate does not belong to {0}")]
     OtherCertificate(NodeId),

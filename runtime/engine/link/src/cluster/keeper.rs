@@ -94,7 +94,7 @@ async fn run<T>(
     let newer = tokio::select! {
         () = watch(network, peer, &mut session, hello.actor, deadline, &has_received) => None,
         newer = newer => {
-            peer.end("the peer has connected again");
+            peer.end("the peer reconnected");
             Some(newer)
         }
     };

@@ -183,7 +183,7 @@ fn check_own(
     let verified = verified.and_then(|_| as_client.verify_client_cert(own, rest, now));
     verified.map(drop).map_err(|error| match error {
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
-            format!("{AUTHORITY} in the same directory has not issued it")
+            format!("it was not issued by the {AUTHORITY} in the same directory")
         }
         Error::InvalidCertificate(error) => explain_certificate(&error),
         error => error.to_string(),

@@ -139,9 +139,7 @@ impl Connection {
         let n_bytes = self.stream.read_u32_le().await? as usize;
         let kind = self.stream.read_u8().await?;
         if kind != MESSAGE || n_bytes > HANDSHAKE_BYTES_MAX {
-            return Err(io::Error::other(
-                "the other side does not speak the protocol of instances",
-            ));
+            return Err(io::Error::other("the other side does not speak the instance protocol"));
         }
         let mut body = vec![0; n_bytes];
         self.stream.read_exact(&mut body).await?;

@@ -66,8 +66,8 @@ pub enum Refusal {
     )]
     Credential { name: CredentialName },
     #[error(
-        "the cluster has closed this instance, because it was out of reach for {INSTANCE_SILENT_MAX:?}; \
-         start it again"
+        "the cluster closed this instance because it was unreachable for \
+         {INSTANCE_SILENT_MAX:?}; restart it"
     )]
     Closed,
     #[error("the node has no leader, and cannot admit a new instance without one")]
@@ -77,7 +77,7 @@ pub enum Refusal {
     /// The nodes belong to another cluster. The instance concludes this itself, from the greetings of the nodes.
     #[error(
         "the nodes now belong to another cluster, as after a restore, so this instance may remember events \
-         that no longer exist; start it again"
+         that no longer exist; restart it"
     )]
     OtherCluster,
 }
@@ -103,10 +103,11 @@ pub enum HandshakeError {
         "the node runs a development build from before tidings 0.1, which works with no release"
     )]
     Unreleased,
-    #[error("the other side has sent an invalid message")]
+    #[error("the other side sent an invalid message")]
     Malformed,
     #[error(
-        "the other side cannot prove that it knows the credential, so it is no node of the cluster"
+        "the other side cannot prove that it knows the credential, so it is not one of the \
+         cluster's nodes"
     )]
     Impostor,
     #[error(transparent)]

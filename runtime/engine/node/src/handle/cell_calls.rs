@@ -106,7 +106,7 @@ fn receiver_text(channel: Option<Channel>) -> String {
     match channel {
         Some(Channel::Partition(partition)) => format!("the owner of partition {partition}"),
         Some(Channel::Cell(number) | Channel::Moves(number)) => format!("cell {number}"),
-        None => "the broker of the cells".to_owned(),
+        None => "the broker between cells".to_owned(),
     }
 }
 

@@ -28,9 +28,9 @@ const NAMED_EVENTS_MAX: usize = 5;
 /// Why the time has not advanced as far as requested.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum AdvanceError {
-    #[error("only a node of `tidings serve --test` can advance its time")]
+    #[error("only a node started with `tidings serve --test` can advance its time")]
     NoTestMode,
-    #[error("a node can advance by 100 years in all, of which {} ms are left", left.as_millis())]
+    #[error("a node can advance by 100 years in total, of which {} ms are left", left.as_millis())]
     TooFar { left: Duration },
     #[error(
         "the node is still busy after {waited:?} of real time, in which its clock has advanced by {} ms: {work}",

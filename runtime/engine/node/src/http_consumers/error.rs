@@ -25,11 +25,13 @@ pub enum LeaseError {
     /// The request should be sent to the first of these nodes that answers.
     #[error("another node hosts the instance of this client")]
     HostedBy(Vec<NodeId>),
-    #[error("{WAITING_REQUESTS_MAX} requests of the service {group} already wait at this node")]
+    #[error(
+        "{WAITING_REQUESTS_MAX} requests for the service {group} are already waiting at this node"
+    )]
     TooManyRequests { group: GroupName },
     #[error("this node is draining and leases no more events; ask another node")]
     Draining,
-    #[error("the disk of this node is slow, so it leases no events; ask another node")]
+    #[error("this node's disk is slow, so it leases no events; ask another node")]
     DiskSlow,
     #[error(
         "the token is stale: its event already has an outcome, was cancelled, or has moved on after the lease ended; \

@@ -109,7 +109,7 @@ impl Gate {
                     return link.sender.close(reason);
                 }
                 if let Some(replaced) = links.insert(link) {
-                    replaced.sender.close("the instance has connected again");
+                    replaced.sender.close("the instance reconnected");
                     self.inputs.push(Input::LinkDown(instance).into());
                 }
                 debug!(%instance, address = link.address, "instance connected");

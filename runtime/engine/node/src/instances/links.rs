@@ -81,7 +81,7 @@ impl InstanceLink {
             return Err("the credential has expired");
         }
         let is_valid = credential.verifiers(wall_ms).any(|it| it == proved);
-        if is_valid { Ok(()) } else { Err("the secret of the credential was rotated") }
+        if is_valid { Ok(()) } else { Err("the credential's secret was rotated") }
     }
 }
 

@@ -37,8 +37,8 @@ impl NodeRole {
                 let event = format!("{}@{}", self.node.catalog().topic_text(topic), offset.get());
                 warn!(service = group, %member, event, "the event was running in two crashes; it runs alone");
                 let message = format!(
-                    "{member} takes no other events until {event} has run there alone, because that event was \
-                     running in two crashes"
+                    "{member} accepts no other events until {event} has run there alone, because \
+                     that event was running during two crashes"
                 );
                 self.node.note_incident(IncidentKind::EventIsolated, Some(&group), message);
             }

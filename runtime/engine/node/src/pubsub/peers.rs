@@ -159,7 +159,7 @@ impl NodeRole {
     fn removed(&self, from: NodeId) {
         let node = self.node.id();
         let why = format!(
-            "{node} was removed from its cluster; start a new node with an id that was never used"
+            "{node} was removed from its cluster; start a new node with an ID that was never used"
         );
         error!(%from, "{why}");
         if let Err(error) = mark(&*self.node.parts.storage.disk, &why) {

@@ -244,12 +244,12 @@ impl Cells<'_> {
                 let may_consume = topics.iter().all(|topic| permissions.may_consume(group, topic));
                 let is_allowed = is_team && permissions.may_join(group) && may_consume;
                 (!is_allowed)
-                    .then(|| format!("is no team that has the service {group} and its topics"))
+                    .then(|| format!("is not a team that has the service {group} and its topics"))
             }
             Subject::OwnSchema => None,
             Subject::Topic(topic) => {
                 let is_allowed = is_team && permissions.owns(topic);
-                (!is_allowed).then(|| format!("is no team that owns the topic {topic}"))
+                (!is_allowed).then(|| format!("is not a team that owns the topic {topic}"))
             }
         };
         match reason {

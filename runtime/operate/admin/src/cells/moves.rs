@@ -196,7 +196,7 @@ fn checked_choice(request: MoveRequest, cell: Cell) -> Result<Choice, MoveError>
         (None, Some(_)) => {
             "`count` needs `dry_run`; then move the partitions that it names".to_owned()
         }
-        _ => "give either `partitions` or `count`".to_owned(),
+        _ => "specify either `partitions` or `count`".to_owned(),
     };
     Err(MoveError::Invalid { reason })
 }
@@ -262,12 +262,12 @@ fn describe_end(running: MoveInfo, end: ImportEnd) -> MoveInfo {
         ImportEnd::Dropped => (
             MovePhase::Aborted,
             format!(
-                "Cell {from} does not answer. If it returns without a restore, it begins the move again."
+                "Cell {from} does not answer. If it returns without a restore, it restarts the move."
             ),
         ),
         ImportEnd::TakenOver => (
             MovePhase::HandingOver,
-            format!("Cell {from} does not answer, but it had given the partitions away already."),
+            format!("Cell {from} does not answer, but it had already handed over the partitions."),
         ),
     };
     MoveInfo { phase, waits_for: None, notes: vec![note], ..running }

@@ -77,7 +77,7 @@ impl Cells<'_> {
                 self.node.call_cell(call, &CheckRetirement).await.map_err(FindError::Cell)??
             }
             Some(Err(_)) if force => {
-                vec!["It does not answer, so all that only it has is lost.".to_owned()]
+                vec!["It does not answer, so any data stored only there is lost.".to_owned()]
             }
             Some(Err(_)) => return Err(RetireError::Silent { cell }),
         };
@@ -122,7 +122,7 @@ impl Cells<'_> {
             state.topics().all().filter(|it| it.n_events > 0 && !state.cells().is_shared(it.id));
         let notes = own_topics.filter(|it| !it.name.is_internal()).map(|it| {
             format!(
-                "Its topic {} ends with it, and has {}.",
+                "Its topic {} is retired with it, and holds {}.",
                 it.name,
                 count(it.n_events, "event", "events")
             )
@@ -197,6 +197,7 @@ fn reasons_to_stay(state: &StateMachine) -> Vec<String> {
     }
     let ticking =
         state.cron().schedules().iter().filter(|(_, it)| state.cron().makes_ticks(&it.definition));
-    reasons.extend(ticking.map(|(name, _)| format!("it makes the ticks of the schedule {name}")));
+    reasons
+        .extend(ticking.map(|(name, _)| format!("it publishes the ticks for the schedule {name}")));
     reasons
 }

@@ -103,7 +103,7 @@ impl Eraser {
         for (partition, owner) in self.find_owners(before.keys().copied().collect(), progress).await
         {
             if before.get(&partition) != Some(&owner) {
-                progress.failures.insert(format!("partition {partition} has moved meanwhile"));
+                progress.failures.insert(format!("partition {partition} moved in the meantime"));
             }
         }
     }
@@ -138,7 +138,9 @@ impl Eraser {
         for (cell, result) in cells.into_iter().zip(join_all(flushes).await) {
             progress.failures.extend(match result {
                 Ok(true) => None,
-                Ok(false) => Some(format!("the broker has not taken the events of cell {cell}")),
+                Ok(false) => {
+                    Some(format!("the broker has not accepted the events from cell {cell}"))
+                }
                 Err(error) => Some(error.to_string()),
             });
         }

@@ -15,11 +15,11 @@ pub(crate) struct Advice {
 
 /// For a service that does not run, or that runs in programs of several kinds.
 const NEUTRAL: Advice = Advice {
-    workers: "its option `workers`",
+    workers: "its `workers` option",
     scale: "start more instances (in a project: `tidings scale`)",
-    limit: "its option `limit`",
+    limit: "its `limit` option",
     tenant_limit: "its limit per key prefix",
-    ignore: "its option `ignore`",
+    ignore: "its `ignore` option",
 };
 
 const RUST: Advice = Advice {
@@ -49,7 +49,7 @@ const TYPESCRIPT: Advice = Advice {
 };
 
 const HTTP: Advice = Advice {
-    workers: "more concurrent requests for leases or a higher `plan.workers`",
+    workers: "more concurrent lease requests or a higher `plan.workers`",
     limit: "`plan.limit`",
     tenant_limit: "`plan.limit_per_key_prefix`",
     ignore: "`plan.ignore`",

@@ -61,7 +61,7 @@ fn old_lags(cell: &CellInfo, bridges: &[BridgeInfo], wall_ms: u64) -> Vec<Proble
         let is_oldest = |it: &&BridgeInfo| is_ingress(it) && it.lag_age_ms == cell.unread_age_ms;
         let bridge = bridges.iter().find(is_oldest).map_or("cell", |it| &it.name);
         let detail = format!(
-            "The oldest has waited for more than {age}. The broker deletes messages at the end of its retention."
+            "The oldest has waited for more than {age}. The broker deletes messages when their retention period ends."
         );
         problems.push(lag("has unread messages at the broker", detail, bridge));
     }
@@ -69,8 +69,8 @@ fn old_lags(cell: &CellInfo, bridges: &[BridgeInfo], wall_ms: u64) -> Vec<Proble
     let paused_since = link_bridge(bridges).and_then(|it| it.state_since.as_ref());
     let old_since = time_text(wall_ms.saturating_sub(LAG_OLD_MS));
     if cell.state == CellState::Paused && paused_since.is_none_or(|since| *since < old_since) {
-        let detail = "Its link is paused, so all that other cells send to it waits at the broker, which deletes \
-                      messages at the end of its retention.";
+        let detail = "Its link is paused, so everything that other cells send it waits at the broker, which deletes \
+                      messages when their retention period ends.";
         problems.push(lag("does not read from the broker", detail.to_owned(), "cell"));
     }
     problems
@@ -80,13 +80,13 @@ fn recovering(number: u16, state: &CellState) -> Option<ProblemInfo> {
     let (severity, detail) = match state {
         CellState::Searching => (
             Severity::Critical,
-            "It was restored, and searches the broker for what it has sent since its backup. The services of the \
-             shared topics wait until then.",
+            "It was restored, and is searching the broker for what it sent after its backup. Services that read \
+             shared topics wait until the search finishes.",
         ),
         CellState::Recovering => (
             Severity::Warning,
-            "It was restored, and its services handle the lost events again. That ends when all services of the \
-             shared topics have caught up, so start those that do not run.",
+            "It was restored, and its services are reprocessing the lost events. Recovery ends when all services that \
+             read shared topics have caught up, so start any that are not running.",
         ),
         _ => return None,
     };
@@ -99,7 +99,7 @@ fn recovering(number: u16, state: &CellState) -> Option<ProblemInfo> {
 
 fn retired(number: u16) -> ProblemInfo {
     ProblemInfo {
-        detail: "The other cells leave it out, also in erasures. Send its clients to them, stop it, and delete its data."
+        detail: "The other cells ignore it, even for erasures. Point its clients at them, stop it, and delete its data."
             .to_owned(),
         command: "tidings cell ls".to_owned(),
         ..problem(Severity::Warning, ProblemKind::CellRetired, format!("Cell {number} is retired"))
@@ -109,13 +109,13 @@ fn retired(number: u16) -> ProblemInfo {
 fn recovery_differs(number: u16, report: &RecoveryReport) -> Option<ProblemInfo> {
     let RecoveryReport { ended_ms, n_changed, n_missing, examples, .. } = report;
     let examples: Vec<_> = examples.iter().map(|it| printable(it).replace('`', "'")).collect();
-    let title = format!("Cell {number} has emitted other events after its restore");
+    let title = format!("Cell {number} emitted different events after its restore");
     (n_changed + n_missing > 0).then(|| ProblemInfo {
         detail: format!(
-            "{} with other content, and {} at all. Their receivers keep what they got before the restore, so compare \
-             that with the state of this cell. Examples: {}.",
-            count(*n_changed, "event has come", "events have come"),
-            count(*n_missing, "event has not come", "events have not come"),
+            "{} with different content, and {} at all. Receivers keep what they got before the restore, so compare \
+             that with this cell's state. Examples: {}.",
+            count(*n_changed, "event was re-emitted", "events were re-emitted"),
+            count(*n_missing, "event was not re-emitted", "events were not re-emitted"),
             examples.join(", ")
         ),
         since: Some(time_text(*ended_ms)),
@@ -126,10 +126,10 @@ fn recovery_differs(number: u16, report: &RecoveryReport) -> Option<ProblemInfo>
 
 fn waiting_move(info: &MoveInfo) -> Option<ProblemInfo> {
     let MoveInfo { from, to, partitions, waits_for, .. } = info;
-    let title = format!("The move from cell {from} to cell {to} waits");
+    let title = format!("The move from cell {from} to cell {to} is waiting");
     Some(ProblemInfo {
         detail: format!(
-            "It has the partitions {}, and goes on by itself. `tidings cell move --abort` gives it up.",
+            "It covers partitions {}, and resumes automatically. To abandon it, run `tidings cell move --abort`.",
             ranges_text(partitions)
         ),
         error: Some(waits_for.clone()?),
@@ -149,7 +149,7 @@ pub(crate) fn unlisted_topics(
     };
     let describe = |topic| ProblemInfo {
         detail: format!(
-            "The leader {leader} does not have it in cell.topics, so its events wait here and at the broker. List it \
+            "The leader {leader} does not list it in cell.topics, so its events wait here and at the broker. List it \
              again on every node. If it is not needed, remove the topic from all cells."
         ),
         command: format!("tidings topic show {topic}"),
@@ -171,12 +171,12 @@ pub(crate) fn divided_states(state: &StateMachine) -> Vec<ProblemInfo> {
         let topic = unshared.iter().find(|it| !group.is_own_topic(it))?;
         unshared.iter().any(|it| group.is_timer_topic(it)).then(|| ProblemInfo {
             detail: format!(
-                "It also reads {topic}, which is not in cell.topics. An event of that topic changes the state in the \
-                 cell where it is published, whichever cell owns its key."
+                "It also reads {topic}, which is not in cell.topics. An event in that topic changes state in the cell \
+                 where it is published, regardless of which cell owns its key."
             ),
             service: Some(group.to_string()),
             command: format!("tidings service show {group}"),
-            ..problem(Severity::Warning, ProblemKind::DividedState, format!("A key of {group} can get a state in several cells"))
+            ..problem(Severity::Warning, ProblemKind::DividedState, format!("A key of {group} can have state in several cells"))
         })
     };
     state.groups().ids().filter(|&id| state.cells().is_divided(id)).filter_map(describe).collect()

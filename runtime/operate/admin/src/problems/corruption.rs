@@ -67,14 +67,14 @@ impl NodeCorruption<'_> {
             let what =
                 if open.is_empty() { "its files".to_owned() } else { self.list(open.keys()) };
             let detail = format!(
-                "It is repairing {what} with copies from the other nodes. Meanwhile it stores new events, and \
-                 leads only if no healthy node can. If this lasts, replace it while it still runs."
+                "It is repairing {what} with copies from the other nodes. Meanwhile it still stores new events, but \
+                 leads only if no healthy node can. If this persists, replace it while it is still running."
             );
             (Severity::Error, detail, "tidings node ls")
         } else {
-            let detail = "No other node has a copy. Keep this node running, because it may not start again, and \
-                          try a backup now: it still reads a store whose file was deleted. Keep the data directory \
-                          and check the disk. docs/operations/corruption.md says how to go on.";
+            let detail = "No other node has a copy. Keep this node running, because it may not start again, and try a \
+                          backup now: a running node can still read a store whose file was deleted. Keep the data \
+                          directory and check the disk. See docs/operations/corruption.md for next steps.";
             (Severity::Critical, detail.to_owned(), "tidings service ls")
         };
         Some(ProblemInfo {
@@ -110,33 +110,34 @@ impl NodeCorruption<'_> {
         });
         let spans = spans.collect::<Vec<_>>().join(" ");
         let what = match topic {
-            Some(topic) => format!("the offsets {spans} of {topic}"),
+            Some(topic) => format!("offsets {spans} of {topic}"),
             None => self.list(parts.iter().copied()),
         };
         let (detail, command) = match topic {
             _ if !silent.is_empty() => (
                 format!(
-                    "Start {}, which may have one. {name} keeps asking, and then repairs itself. \
-                     docs/operations/corruption.md says how to go on if that is not possible.",
+                    "Start {}, which may have one. {name} keeps asking, and then repairs itself. If that is not \
+                     possible, see docs/operations/corruption.md.",
                     Vec::from_iter(silent).join(" and ")
                 ),
                 "tidings node ls".to_owned(),
             ),
             Some(topic) => (
-                "Services, backups, erasures and new nodes wait at these events. Restore a backup, or give up \
+                "Services, backups, erasures and new nodes are blocked at these events. Restore a backup, or give up \
                  exactly these events; all others are intact."
                     .to_owned(),
                 format!("tidings topic give-up {topic} {spans} --dry-run"),
             ),
             None if parts.iter().any(|part| matches!(part, CorruptedPart::Rows(_))) => (
-                "Services, backups, erasures and new nodes wait at these rows, and only a backup has them. Keep the \
-                 data directories, and restore it. Or delete all data of the service or topic that is named first, \
-                 and then the others go on. docs/operations/corruption.md says how."
+                "Services, backups, erasures and new nodes are blocked at these rows, and only a backup has them. \
+                 Keep the data directories, and restore the backup. Alternatively, delete all data for the first \
+                 service or topic named here, which unblocks the others. See docs/operations/corruption.md."
                     .to_owned(),
                 "tidings backup restore --help".to_owned(),
             ),
             None => (
-                "Keep the nodes running, and keep their data directories. docs/operations/corruption.md says how to go on."
+                "Keep the nodes running, and keep their data directories. See docs/operations/corruption.md for next \
+                 steps."
                     .to_owned(),
                 "tidings node ls".to_owned(),
             ),
@@ -190,7 +191,7 @@ impl NodeCorruption<'_> {
         );
         Some(ProblemInfo {
             detail: format!(
-                "No event was lost by that. {advice} This problem ends a day after the last repair."
+                "No event was lost. {advice} This problem clears a day after the last repair."
             ),
             error: Some(format!("corrupted: {}", parts.join(", "))),
             since: recent().next().map(|it| time_text(it.at_ms)),
@@ -211,7 +212,7 @@ impl NodeCorruption<'_> {
     fn describe(&self, part: &CorruptedPart) -> String {
         match (part, topic_of(part).and_then(|topic| self.topics.get(&topic))) {
             (&CorruptedPart::Events { first, end, .. }, Some(topic)) => {
-                format!("the offsets {} of {topic}", span(first, end))
+                format!("offsets {} of {topic}", span(first, end))
             }
             _ => part.to_string(),
         }

@@ -26,8 +26,8 @@ pub(crate) fn refused_service(refused: &RefusedService) -> ProblemInfo {
     let RefusedService { credential, group, reason } = refused;
     let title = format!("{group} cannot start with the credential {credential}");
     ProblemInfo {
-        detail: "Its process keeps trying. Correct the name of the service, or give the credential the permission: in \
-                 `consume` of the project file, or with `tidings credential allow`."
+        detail: "Its process keeps trying. Fix the service name, or grant the credential permission, either under \
+                 `consume` in the project file or with `tidings credential allow`."
             .to_owned(),
         error: Some(reason.clone()),
         // Any credential can ask for any service, which must not make that service look ill.
@@ -64,8 +64,8 @@ fn expiring_problem(due: &[Due<'_>]) -> Option<ProblemInfo> {
     };
     Some(ProblemInfo {
         detail: format!(
-            "Requests and instances will be refused: {}. A rotation renews a credential, and \
-             `tidings credential expire {first} --in DURATION` extends it with the same secret.",
+            "Requests and instances will be rejected: {}. Rotate a credential to renew it, or extend it and keep its \
+             secret with `tidings credential expire {first} --in DURATION`.",
             list(due)
         ),
         command: format!("tidings credential rotate {first} --keep-old 24h"),
@@ -81,8 +81,8 @@ fn expired_problem(due: &[Due<'_>]) -> Option<ProblemInfo> {
     };
     Some(ProblemInfo {
         detail: format!(
-            "Requests and instances are refused: {}. A rotation renews a credential. If it was meant to end, \
-             `tidings credential revoke {first}` removes it.",
+            "Requests and instances are rejected: {}. Rotate a credential to renew it. If it was meant to expire, \
+             remove it with `tidings credential revoke {first}`.",
             list(due)
         ),
         since: Some(time_text(*at_ms)),

@@ -11,9 +11,9 @@ pub(crate) fn event_cycle(group: &ServiceInfo, cycle: &Cycle) -> ProblemInfo {
     let key = if key.is_empty() { "no key".to_owned() } else { format!("the key {}", quoted(key)) };
     ProblemInfo {
         detail: format!(
-            "One event has led {name} to emit {} at least {n_rounds} times, each time as a consequence of the time \
-             before, and last with {key}. Nothing is dropped. If that is a mistake, `tidings service pause {name}` \
-             holds the cycle until the handler is corrected. Work that repeats with a timer or a delay is not reported.",
+            "One event caused {name} to emit {} at least {n_rounds} times, each triggered by the previous one, most \
+             recently with {key}. Nothing is dropped. If that is a mistake, `tidings service pause {name}` halts the \
+             cycle while you fix the handler. Work that repeats with a timer or a delay is not reported.",
             quoted(kind)
         ),
         base_service: Some(group.base_service.clone()),

@@ -80,19 +80,20 @@ impl Holding {
         let deletions = match self.holder {
             Holder::Replies(_) => return "Old replies are dropped automatically.".to_owned(),
             Holder::Events(_) => format!(
-                "`tidings topic set {name} --bytes SIZE --dry-run`. It then deletes the oldest events that all services have settled, and \
-                 with `--overrun drop` also events that a service has not handled"
+                "`tidings topic set {name} --bytes SIZE --dry-run`. It then deletes the oldest events that all \
+                 services have settled; with `--overrun drop`, it deletes unhandled events too"
             ),
             Holder::Scheduled(_) => format!(
-                "`tidings topic rm {name} --dry-run`. It then deletes the topic with all its events; for single events, see \
-                 `tidings event cancel --help`"
+                "`tidings topic rm {name} --dry-run`. It then deletes the topic with all its events; for individual \
+                 events, see `tidings event cancel --help`"
             ),
             Holder::Steps(_) => {
-                return "Space returns as jobs finish. Let waiting jobs continue, cancel some, or add disk space."
+                return "Space is freed as jobs finish. Let waiting jobs continue, cancel some, or add disk space."
                     .to_owned();
             }
             Holder::State(_) => format!(
-                "`tidings service rm {name} --delete-state --dry-run`. It then deletes the service with all its state, once it is stopped; for single keys, see `tidings state rm --help`"
+                "`tidings service rm {name} --delete-state --dry-run`. It then deletes the service with all its \
+                 state, once it is stopped; for individual keys, see `tidings state rm --help`"
             ),
             Holder::DeadLetters(_) => {
                 format!(
@@ -101,8 +102,8 @@ impl Holding {
             }
         };
         format!(
-            "With more disk space, everything continues and nothing is lost. If that data is no longer \
-             needed, try this command, and then repeat it without --dry-run: {deletions}."
+            "If you add disk space, everything resumes and nothing is lost. If you no longer need that data, preview \
+             this command, then run it without --dry-run: {deletions}."
         )
     }
 }
@@ -120,7 +121,7 @@ pub(crate) fn disk_full(node: &str, log: &LogReport, largest: &[Holding]) -> Opt
     let sizes = largest.iter().map(describe).collect::<Vec<_>>().join(", ");
     detail += &largest.first().map_or_else(
         || " Free some disk space.".to_owned(),
-        |first| format!(" Its largest data is {sizes}. {}", first.remedy()),
+        |first| format!(" Top disk usage: {sizes}. {}", first.remedy()),
     );
     let command = largest.first().map_or_else(|| "tidings node ls".to_owned(), Holding::command);
     Some(ProblemInfo {
@@ -137,18 +138,18 @@ pub(crate) fn disk_slow(node: &str, speed: DiskSpeed) -> Option<ProblemInfo> {
         DiskSpeed::Slow(sync_time) => (
             sync_time,
             Severity::Warning,
-            "No majority of the nodes is much faster, so it keeps serving, and each publish waits that long.",
+            "No majority of nodes is significantly faster, so it keeps serving, and each publish waits that long.",
         ),
         DiskSpeed::Outlier(sync_time) => (
             sync_time,
             Severity::Error,
-            "The other nodes are much faster, so it leaves the leadership and its clients to them, and is not ready. \
-             It returns by itself when its disk has been fast for ten seconds.",
+            "The other nodes are much faster, so it hands leadership and its clients over to them, and reports not \
+             ready. It returns to service once its disk has been fast for ten seconds.",
         ),
     };
     Some(ProblemInfo {
         detail: format!(
-            "A sync of its log takes {} ms. {consequence} Check the disk, its limits, and other programs that use it.",
+            "Syncing its log takes {} ms. {consequence} Check the disk, its limits, and other programs that use it.",
             sync_time.as_millis()
         ),
         command: "tidings node ls".to_owned(),
@@ -160,8 +161,8 @@ pub(crate) fn disk_slow(node: &str, speed: DiskSpeed) -> Option<ProblemInfo> {
 pub(crate) fn flushes_slow(node: &str, flush_time: Duration) -> ProblemInfo {
     ProblemInfo {
         detail: format!(
-            "A flush of its state, timers and dead letters takes {} s. Services that write much of them wait for that, \
-             or this node falls behind. Check the disk, its limit of operations per second, and other programs that use it.",
+            "Flushing its state, timers and dead letters takes {} s. Write-heavy services have to wait, or this node \
+             falls behind. Check the disk, its IOPS limit, and other programs that use it.",
             flush_time.as_secs()
         ),
         command: "tidings node ls".to_owned(),
@@ -183,7 +184,7 @@ pub(crate) fn used_up_quotas(state: &StateMachine) -> Vec<ProblemInfo> {
         let mut problem = used_up_quota(&Holding::new(state, holder, n_bytes)?, quotas.quota_bytes);
         if let Some(owner) = state.disk().quota_owner(holder) {
             problem.detail += &format!(
-                " All topics that the credential {owner} has created under its prefix have this quota together."
+                " All topics that the credential {owner} created under its prefix share this quota."
             );
         }
         if matches!(holder, Holder::Events(_) | Holder::Scheduled(_)) {
@@ -202,8 +203,8 @@ fn full_in_cell(topic: &str, cell: u16) -> ProblemInfo {
     let title = format!("The topic {topic} has used up its disk quota in cell {cell}");
     ProblemInfo {
         detail: format!(
-            "Its publishers get an error in every cell, while other topics and services continue. The status of cell \
-             {cell} says how to free space."
+            "Its publishers get an error in every cell, while other topics and services continue. Check the status of \
+             cell {cell} for ways to free space."
         ),
         command: "tidings cell ls".to_owned(),
         ..problem(Severity::Critical, ProblemKind::DiskQuotaUsedUp, title)
@@ -219,7 +220,7 @@ fn overdrawn_groups(state: &StateMachine) -> String {
     let names: Vec<_> =
         burst_allowances.keys().take(HOLDERS_MAX).map(|name| name.as_str()).collect();
     format!(
-        " Handlers of these services wait, because they have emitted too much to full topics: {}{}.",
+        " These services' handlers are waiting because they emitted too much to full topics: {}{}.",
         names.join(", "),
         if burst_allowances.len() > names.len() { ", and others" } else { "" }
     )
@@ -233,14 +234,15 @@ fn used_up_quota(holding: &Holding, quota_bytes: u64) -> ProblemInfo {
             None,
         ),
         Holder::Steps(_) => ("New jobs will wait before their first step", Some(&holding.name)),
-        Holder::State(_) => ("Events wait if they make a state larger", Some(&holding.name)),
+        Holder::State(_) => ("Events that would grow the state must wait", Some(&holding.name)),
         Holder::DeadLetters(_) => {
             ("Events wait instead of becoming dead letters", Some(&holding.name))
         }
     };
     ProblemInfo {
         detail: format!(
-            "The size is {}, and the free space allows a quota of {}. {consequence}; other topics and services go on. {}",
+            "The size is {}, and the free space allows a quota of {}. {consequence}; other topics and services are \
+             not affected. {}",
             show_rounded_size(holding.n_bytes),
             show_rounded_size(quota_bytes),
             holding.remedy()

@@ -20,10 +20,10 @@ pub(crate) fn shortened_window(topic: &str, window: Duration, n_topics: usize) -
         format!("Duplicates in {} are recognized for a shorter time", topics(topic, n_topics));
     ProblemInfo {
         detail: format!(
-            "The cluster has capacity for about {DUPLICATE_WINDOW_IDS_PER_SECOND} ids a second from publishers and bridges, \
-             and for {RECENTLY_SCHEDULED_IDS_MAX} ids of newly scheduled events. The quota of {topic} covers \
-             {window_s} s instead of {whole_s} s. An event that is published again after that time is stored \
-             twice. Generated ids do not count."
+            "The cluster can track about {DUPLICATE_WINDOW_IDS_PER_SECOND} IDs a second from publishers and bridges, \
+             plus {RECENTLY_SCHEDULED_IDS_MAX} IDs of newly scheduled events. The deduplication window for {topic} \
+             covers {window_s} s instead of {whole_s} s. An event that is republished after that time is stored \
+             twice. Generated IDs do not count."
         ),
         command: "tidings topic ls".to_owned(),
         ..problem(Severity::Notice, ProblemKind::DuplicateWindow, title)
@@ -37,9 +37,10 @@ pub(crate) fn shortened_reply_window(group: &str, window: Duration) -> ProblemIn
     let whole_s = DUPLICATE_WINDOW.as_secs();
     ProblemInfo {
         detail: format!(
-            "Replies to its busiest caller are kept for {window_s} s instead of {whole_s} s, so a later repeat does not get \
-             its first answer. Either they exceed the service's disk quota, or the cluster answers more than about \
-             {KEPT_ANSWERS_PER_SECOND} requests a second. Add disk space, or send fewer or smaller replies."
+            "Replies to its busiest caller are kept for {window_s} s instead of {whole_s} s, so a later retry does \
+             not get the original answer. Either they exceed the service's disk quota, or the cluster answers more \
+             than about {KEPT_ANSWERS_PER_SECOND} requests a second. Add disk space, or send fewer or smaller \
+             replies."
         ),
         command: format!("tidings service show {group}"),
         ..problem(
@@ -56,8 +57,9 @@ pub(crate) fn forgotten_ids(topic: &str, n_topics: usize) -> ProblemInfo {
     let title = format!("Events of {} can be scheduled twice", topics(topic, n_topics));
     ProblemInfo {
         detail: format!(
-            "The cluster remembers the chosen ids of {WAITING_IDS_MAX} scheduled events, and {topic} has exceeded \
-             its quota. All its events still come at their time, but their oldest ids no longer count as duplicates."
+            "The cluster remembers the publisher-assigned IDs of {WAITING_IDS_MAX} scheduled events, and {topic} has \
+             exceeded its quota. All its events are still delivered on time, but the oldest IDs are no longer \
+             deduplicated."
         ),
         command: format!("tidings event scheduled --topic {topic}"),
         ..problem(Severity::Notice, ProblemKind::DuplicateWindow, title)
@@ -68,8 +70,8 @@ pub(crate) fn forgotten_ids(topic: &str, n_topics: usize) -> ProblemInfo {
 pub(crate) fn emitted(group: &ServiceInfo, newest: &EmittedDuplicate, topic: &str) -> ProblemInfo {
     ProblemInfo {
         detail: format!(
-            "It has emitted the id {} to {topic} again, so that event was not stored. If it was a new event, give \
-             it another id, or none.",
+            "It emitted the ID {} to {topic} again, so that event was not stored. If it was a new event, give it a \
+             different ID, or none.",
             quoted(&newest.id)
         ),
         base_service: Some(group.base_service.clone()),

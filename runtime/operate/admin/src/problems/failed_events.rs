@@ -62,8 +62,8 @@ pub(crate) fn stuck_cancellations(state: &StateMachine, now_ms: u64) -> Vec<Prob
             title: format!("{name} has not finished a cancellation"),
             detail: format!(
                 "{} been cancelling for over {STUCK_MINUTES} minutes. The handler may still be compensating, may keep \
-                 failing, or may have caught a step failure and continued. The first is {event}. To stop it \
-                 without a compensation, see `--force` in `tidings event cancel --help`.",
+                 failing, or may have caught a step failure and continued. The first is {event}. To stop it without \
+                 compensating, see `--force` in `tidings event cancel --help`.",
                 count(events.len() as u64, "event has", "events have")
             ),
             base_service: Some(service_of(name.as_str()).0.to_owned()),

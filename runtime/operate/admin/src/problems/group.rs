@@ -101,7 +101,7 @@ impl GroupProblems<'_> {
         let (problem, command) = match (state, paused_by) {
             (_, Some(PausedBy::Operator)) => {
                 let detail = format!(
-                    "Paused by an operator, whom `tidings credential audit` names. {pending}"
+                    "Paused by an operator; run `tidings credential audit` to see who. {pending}"
                 );
                 (
                     self.problem(Severity::Warning, ProblemKind::Paused, paused, detail),
@@ -169,8 +169,8 @@ impl GroupProblems<'_> {
         let n_nodes = |event: &&String| events().filter(|other| other == event).count();
         if let Some(event) = events().max_by_key(n_nodes) {
             problem.detail += &format!(
-                " The handler of {event} blocks a thread in {}. If that event is the cause, make it \
-                 a dead letter. Then restart {nodes}.",
+                " The handler for {event} is blocking a thread in {}. If that event is the cause, dead-letter it. \
+                 Then restart {nodes}.",
                 count(n_nodes(&event) as u64, "process", "processes")
             );
             problem.command = dead_letter_command(name, event);
@@ -186,7 +186,8 @@ impl GroupProblems<'_> {
         let node = &workers_by_node.iter().find(is_late)?.node;
         let title = format!("{service} has not caught up on {node}");
         let detail = format!(
-            "{} The other services of {node} take no events until then, because they could decide on outdated data.",
+            "{} The other services on {node} receive no events until it catches up, because they could act on stale \
+             data.",
             self.pending()
         );
         Some(ProblemInfo {
@@ -203,15 +204,15 @@ impl GroupProblems<'_> {
         let handler = place.blocked_by.as_ref().filter(|_| *state != ServiceState::Blocked)?;
         let (consequence, command) = if members.contains(node) {
             (
-                "Later events of its key wait until it returns or the event is a dead letter",
+                "Later events with the same key wait until it returns or the event is dead-lettered",
                 dead_letter_command(name, &handler.event),
             )
         } else {
             ("The other events are handled elsewhere", format!("tidings service show {name}"))
         };
         let detail = format!(
-            "The handler of {} in {} does not yield, so its timeout cannot stop it. {consequence}. \
-             A restart of {node} frees the thread.",
+            "The handler for {} in {} does not yield, so its timeout cannot stop it. {consequence}. Restart {node} to \
+             free the thread.",
             handler.event, handler.worker
         );
         let title = format!("{service} blocks a thread on {node}");
@@ -245,7 +246,8 @@ impl GroupProblems<'_> {
                 return None;
             }
             let detail = format!(
-                "{} A system that it needs is unavailable. The events use no attempts, and go on soon after it is back.",
+                "{} A dependency is unavailable. Waiting events do not use up attempts, and resume soon after it \
+                 recovers.",
                 self.pending()
             );
             return Some(ProblemInfo {
@@ -256,7 +258,7 @@ impl GroupProblems<'_> {
             });
         }
         let Some(first) = breakers.first() else {
-            let detail = format!("{} Failed events are retried with back-off.", self.pending());
+            let detail = format!("{} Failed events are retried with backoff.", self.pending());
             // Undecodable events and failing members are problems of their own.
             let is_failing = *consecutive_failures >= FAILURES_MIN
                 && self.undecodable().is_empty()
@@ -270,10 +272,10 @@ impl GroupProblems<'_> {
         };
         let kinds: Vec<_> = breakers.iter().map(|breaker| printable(&breaker.kind)).collect();
         let detail = format!(
-            "{} The circuit breaker of {} is open: retries wait and failures use no attempts, while \
-             new events still get their first attempt. Fix the cause; the first success closes the \
-             breaker. If only these events are bad, `tidings service resume {name}` lets their \
-             attempts count again, so that they become dead letters.",
+            "{} The circuit breaker for {} is open: retries wait and failures do not use up attempts, but new events \
+             still get their first attempt. Fix the cause; the first success closes the breaker. If only these \
+             events are bad, `tidings service resume {name}` makes their attempts count again, so they become dead \
+             letters.",
             self.pending(),
             kinds.join(", ")
         );
@@ -290,9 +292,9 @@ impl GroupProblems<'_> {
         let first = member.failing.first()?;
         let kinds: Vec<_> = member.failing.iter().map(|it| printable(&it.kind)).collect();
         let detail = format!(
-            "Events of {} fail on {node} and have succeeded elsewhere. While other instances take \
-             them, {node} gets only probes. Its failures use no attempts. Check its settings and \
-             its connections; it gets its share again after its first success.",
+            "Events of type {} fail on {node} but succeed elsewhere. While other instances handle them, {node} \
+             receives only probes, and its failures do not use up attempts. Check its settings and connections; its \
+             first success restores its share of events.",
             kinds.join(", ")
         );
         let title = format!("{} is failing on {node}", self.group.base_service);
@@ -307,11 +309,11 @@ impl GroupProblems<'_> {
     fn flapping_member(&self, member: &UnhealthyMemberInfo) -> Option<ProblemInfo> {
         let UnhealthyMemberInfo { node, removals, .. } = member;
         let detail = format!(
-            "{node} was removed {removals} times, because the leader did not hear from it. Each \
-             time, other instances may repeat its running events. Check whether it is suspended, \
-             lacks CPU or memory, or loses its network."
+            "{node} was removed {removals} times, because the leader did not hear from it. Each time, other instances \
+             may repeat its running events. Check whether it is suspended, short of CPU or memory, or losing its \
+             network connection."
         );
-        let title = format!("{node} is removed from {} again and again", self.group.name);
+        let title = format!("{node} keeps getting removed from {}", self.group.name);
         let problem = self.problem(Severity::Warning, ProblemKind::MemberFlapping, title, detail);
         (*removals > 0).then(|| ProblemInfo { node: Some(node.clone()), ..problem })
     }
@@ -321,9 +323,9 @@ impl GroupProblems<'_> {
         let UnreadableStateInfo { keys, key, event, error } =
             keyed_state.as_ref()?.unreadable.as_ref()?;
         let detail = format!(
-            "At least {}, for example {} with {event}. Nothing is lost, and other keys go on. Deploy a \
-             version that can read the state. If only these states are wrong, keep a copy and repair them: \
-             `tidings state set --help`.",
+            "At least {}, for example {} with {event}. Nothing is lost, and other keys are not affected. Deploy a \
+             version that can read the state. If only these states are wrong, keep a copy and repair them: `tidings \
+             state set --help`.",
             count(*keys, "key waits", "keys wait"),
             key.as_deref().map_or_else(|| "the key".to_owned(), quoted),
         );
@@ -341,10 +343,10 @@ impl GroupProblems<'_> {
             let kind = printable(waiting.waits_for.kind.as_deref().unwrap_or_default());
             let topic = waiting.waits_for.topic.as_deref().unwrap_or("*");
             let detail = format!(
-                "A version of the service has handled such events, so {} in {}. Nothing is lost, and all other \
-                 keys go on. Deploy a version that handles them, or one that drops them with {}. If the \
-                 handler is gone for good, give it up; the command below only counts the events that would \
-                 stay unhandled.",
+                "A version of the service used to handle such events, so {} in {}. Nothing is lost, and other keys \
+                 are not affected. Deploy a version that handles them, or one that drops them with {}. If the \
+                 handler is gone for good, give it up; the command below only counts the events that would stay \
+                 unhandled.",
                 count(waiting.events, "event waits", "events wait"),
                 count(waiting.keys, "key", "keys"),
                 self.advice.ignore,
@@ -367,20 +369,21 @@ impl GroupProblems<'_> {
         let credentials = scope.credentials.join(", ");
         let cause = if scope.topics_without_capacity > 0 {
             format!(
-                "It has no capacity for {}: beyond {GROUP_SUBSCRIPTIONS_MAX} topics, a service reads only those of creators with few topics, and a \
-                 credential has a quota of all subscriptions. Divide the patterns among several services, or remove unused topics.",
+                "It has no capacity for {}: beyond {GROUP_SUBSCRIPTIONS_MAX} topics, a service reads only those whose \
+                 creators have few topics, and each credential has a subscription quota. Split the patterns across \
+                 several services, or remove unused topics.",
                 count(scope.topics_without_capacity, "topic", "topics")
             )
         } else if scope.topics_disputed > 0 && scope.credentials.len() < 2 {
             format!(
-                "A credential that has started the service keeps it from {}. Allow that credential these topics, or \
-                 take the service from it and restart the instances.",
+                "A credential that started the service keeps it from reading {}. Grant that credential these topics, \
+                 or remove the service from it and restart the instances.",
                 count(scope.topics_disputed, "topic", "topics")
             )
         } else if scope.topics_disputed > 0 {
             format!(
-                "Only some of its credentials ({credentials}) allow {}. Give them the same topics, or take the service \
-                 from a credential that no longer runs it.",
+                "Only some of its credentials ({credentials}) allow {}. Give them the same topics, or remove the \
+                 service from a credential that no longer runs it.",
                 count(scope.topics_disputed, "topic", "topics")
             )
         } else if scope.allowed.is_empty() && !scope.credentials.is_empty() && !members.is_empty() {
@@ -392,7 +395,7 @@ impl GroupProblems<'_> {
         };
         let title = format!("{name} does not read all topics of {}", patterns.join(", "));
         let detail =
-            format!("{cause} The service then gets the events that these topics still retain.");
+            format!("{cause} The service then receives the events that these topics still retain.");
         Some(self.problem(Severity::Error, ProblemKind::TopicsUnread, title, detail))
     }
 
@@ -400,8 +403,8 @@ impl GroupProblems<'_> {
         let waiting = self.backlog.waiting_for(WaitReason::DeadLetterQuota).next()?;
         let ServiceInfo { name, dead_letters, dead_letter_bytes_max, .. } = self.group;
         let detail = format!(
-            "{name} has used up its quota of {} MiB, or its disk quota, with {}. {} with a failed event; all other keys go on. \
-             Fix the cause, then redrive the dead letters of {name}.",
+            "{name} has used up its quota of {} MiB, or its disk quota, with {}. {} with a failed event; other keys \
+             are not affected. Fix the cause, then redrive the dead letters of {name}.",
             dead_letter_bytes_max >> 20,
             count(*dead_letters, "dead letter", "dead letters"),
             count(waiting.keys, "key waits", "keys wait"),
@@ -440,22 +443,23 @@ impl GroupProblems<'_> {
             ),
             None => (
                 "its disk quota".to_owned(),
-                "Add disk space, or free the space of handled events in a large topic (try `tidings topic set TOPIC \
-                 --bytes SIZE --dry-run`)"
+                "Add disk space, or free the space used by handled events in a large topic (try `tidings topic set \
+                 TOPIC --bytes SIZE --dry-run`)"
                     .to_owned(),
             ),
         };
         let answers = if state.ask_bytes > 0 && self.reached_state_limit().is_none() {
             format!(
-                " Its asks take {} until their answers are handled, which may be behind the events that wait.",
+                " Its asks occupy {} until their answers are handled, and those may be queued behind the waiting \
+                 events.",
                 show_size(state.ask_bytes),
             )
         } else {
             String::new()
         };
         let detail = format!(
-            "{name} has reached {limit}. {keys_wait} with an event that makes its state larger. Nothing is lost, and all \
-             other keys go on. {remedy}, or let the service delete or expire states.{answers}",
+            "{name} has reached {limit}. {keys_wait} with an event that would grow its state. Nothing is lost, and \
+             other keys are not affected. {remedy}, or let the service delete or expire states.{answers}",
         );
         let title = format!("{} has no capacity for more state", self.group.base_service);
         let error = self.group.last_error.clone().filter(|_| self.has_blocked_asks());
@@ -471,12 +475,12 @@ impl GroupProblems<'_> {
         let state =
             state.filter(|it| is_nearly_full(it.ask_memory_bytes, it.ask_memory_bytes_max))?;
         let detail = format!(
-            "Its asks use {} of {} MiB of memory, and {} open. At that quota, events whose handlers ask wait without using \
-             attempts. Asks normally spill to disk, but not while their requests are queued or partitions are leaving \
-             this cell. So look for a full topic, a stuck move, or an asked service that is down or behind; \
+            "Its asks use {} of {} MiB of memory, and {} open. At that quota, events whose handlers ask wait without \
+             using attempts. Asks normally spill to disk, but not while their requests are queued or partitions are \
+             leaving this cell. Look for a full topic, a stuck move, or an asked service that is down or behind; \
              `tidings state get {name} KEY` names it. Each request to another cell also keeps some memory. If those \
-             have stalled a cycle of asks, dead-letter the waiting events with `tidings service dead-letter`, \
-             and redrive them later.",
+             have stalled a cycle of asks, dead-letter the waiting events with `tidings service dead-letter`, and \
+             redrive them later.",
             state.ask_memory_bytes >> 20,
             state.ask_memory_bytes_max >> 20,
             count(state.open_asks, "ask is", "asks are"),
@@ -493,9 +497,9 @@ impl GroupProblems<'_> {
         let ServiceInfo { name, base_service: service, keyed_state, .. } = self.group;
         let LargeStateInfo { key, bytes, limit } = keyed_state.as_ref()?.large.as_ref()?;
         let detail = format!(
-            "The state of the key {} has {} of at most {} KiB. Each change stores all of it again, and an event that takes \
-             it beyond the limit becomes a dead letter or pauses its key. Keep the growing part in a map, whose entries \
-             are stored one by one.",
+            "The state of the key {} uses {} of at most {} KiB. Each change rewrites all of it, and an event that \
+             pushes it over the limit becomes a dead letter or pauses its key. Keep the growing part in a map, whose \
+             entries are stored individually.",
             quoted(key),
             bytes >> 10,
             limit >> 10,
@@ -516,9 +520,9 @@ impl GroupProblems<'_> {
             self.backlog.keys.iter().any(|it| large.key.starts_with(&it.key))
         };
         if large.is_some_and(is_waiting) {
-            "the state of such a key is large and is stored with each change, so keep its growing part in a map"
+            "that key's state is large and is rewritten on each change, so keep its growing part in a map"
         } else {
-            "make the handler faster, or choose finer keys"
+            "make the handler faster, or choose finer-grained keys"
         }
     }
 
@@ -536,9 +540,9 @@ impl GroupProblems<'_> {
             let nodes: Vec<_> = of_type.iter().map(|(node, _)| *node).collect();
             let kind = printable(&first.kind);
             let detail = format!(
-                "The last {} events of this type there became dead letters. Deploy a version that \
-                 reads them, or correct the publisher; then redrive them. Until then, `tidings \
-                 service pause {name}` keeps further events pending.",
+                "The last {} events of this type there became dead letters. Deploy a version that reads them, or fix \
+                 the publisher; then redrive them. Until then, `tidings service pause {name}` keeps new events \
+                 pending.",
                 of_type.iter().map(|(_, found)| found.events).sum::<u64>()
             );
             let title = format!("{service} cannot decode {kind} on {}", nodes.join(", "));
@@ -562,8 +566,8 @@ impl GroupProblems<'_> {
             return None;
         };
         let detail = format!(
-            "{events} events are read and not settled. At {events_max}, later events of all keys \
-             wait until some of these are settled.{}",
+            "{events} events are read but not settled. At {events_max}, later events for all keys wait until some of \
+             these are settled.{}",
             self.largest_keys(None)
         );
         Some(self.problem(severity, kind, format!("{} {title}", self.group.base_service), detail))
@@ -625,8 +629,7 @@ impl GroupProblems<'_> {
             }
             Some(WaitReason::EarlierEvent) if !is_scanning => {
                 let detail = format!(
-                    "{} The events of one key are handled one after the other, so more workers do \
-                     not help: {}.{}",
+                    "{} Events with the same key are handled one at a time, so more workers do not help: {}.{}",
                     self.pending(),
                     self.hot_key_advice(),
                     self.largest_keys(reason)
@@ -640,8 +643,7 @@ impl GroupProblems<'_> {
             }
             Some(WaitReason::Retry | WaitReason::Operator) if !is_scanning => self.blocked_key()?,
             _ if is_scanning => behind(format!(
-                " Workers are idle while the leader scans the log, as it must after a change of \
-                 leader: {} left to read.",
+                " Workers are idle while the leader scans the log, as it must after a failover: {} left to read.",
                 count(unread, "event is", "events are")
             )),
             _ => behind(most.map_or_else(String::new, |most| {
@@ -669,7 +671,10 @@ impl GroupProblems<'_> {
         let tenants: Vec<_> =
             tenants.map(|it| format!("{} for {}", it.events, quoted(&it.tenant))).collect();
         let title = format!("{service}: tenants are at the limit that the author set");
-        let detail = format!("Events wait: {}. Other tenants go on. {advice}", tenants.join(", "));
+        let detail = format!(
+            "Events wait: {}. Other tenants are not affected. {advice}",
+            tenants.join(", ")
+        );
         self.problem(Severity::Notice, ProblemKind::Limited, title, detail)
     }
 
@@ -682,8 +687,8 @@ impl GroupProblems<'_> {
         })?;
         let event = key.offset.map(|offset| format!(" {}@{offset}", key.topic)).unwrap_or_default();
         let detail = format!(
-            "The later events of the key {} wait until the failed event{event} succeeds or is a dead letter. \
-             Other keys go on.{}",
+            "Later events with the key {} wait until the failed event{event} succeeds or is dead-lettered. Other keys \
+             are not affected.{}",
             quoted(&key.key),
             self.largest_keys(Some(&key.waits_for.reason))
         );

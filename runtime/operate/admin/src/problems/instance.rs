@@ -42,8 +42,8 @@ fn lost_instances(lost: &[&InstanceInfo]) -> Vec<ProblemInfo> {
         let n_lost = count(ids.len() as u64, "instance", "instances");
         ProblemInfo {
             detail: format!(
-                "The leader has no link to {}, after a crash or a fault of the network. No event is lost. \
-                 An instance that stays away for {} s is closed.",
+                "The leader has no link to {}, after a crash or a network fault. No event is lost. An instance that \
+                 stays away for {} s is closed.",
                 names(&ids),
                 INSTANCE_SILENT_MAX.as_secs()
             ),
@@ -74,7 +74,7 @@ fn silent_instances(instances: &[&InstanceInfo]) -> Vec<ProblemInfo> {
         let title = format!("{n_silent} of {}", names(&services));
         problems.push(ProblemInfo {
             detail: format!(
-                "No heartbeat from {}. The machine is down or cut off, or a handler blocks the whole process. \
+                "No heartbeat from {}. The machine is down or cut off, or a handler is blocking the whole process. \
                  Its jobs move to other instances once their lease and their handler's max_silence have passed.",
                 names(&silent)
             ),
@@ -149,11 +149,16 @@ fn closed_ports(nodes: &[NodeInfo]) -> Option<ProblemInfo> {
     let (open, closed): (Vec<_>, Vec<_>) = up.partition(|node| node.instances_address.is_some());
     let closed: Vec<_> = closed.iter().map(|node| node.name.as_str()).collect();
     (!open.is_empty() && !closed.is_empty()).then(|| ProblemInfo {
-        detail: "While such a node leads, no instance can publish or handle events. Set instances.listen \
-                 on all nodes, and restart the nodes that lacked it."
-            .to_owned(),
+        detail:
+            "While one of these nodes is the leader, no instance can publish or handle events. Set \
+                 instances.listen on all nodes, and restart the nodes that lacked it."
+                .to_owned(),
         command: "tidings node ls".to_owned(),
-        ..problem(Severity::Error, ProblemKind::InstancesNotAdmitted, format!("Instances cannot connect to {}", names(&closed)))
+        ..problem(
+            Severity::Error,
+            ProblemKind::InstancesNotAdmitted,
+            format!("Instances cannot connect to {}", names(&closed)),
+        )
     })
 }
 

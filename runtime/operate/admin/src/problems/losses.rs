@@ -50,7 +50,7 @@ fn of_group(group: Option<&str>, records: &[&LossRecord]) -> ProblemInfo {
         .map(|it| format!("{}. {}", describe(it), advice(it.cause)))
         .collect();
     ProblemInfo {
-        detail: format!("{} This problem ends an hour after the last loss.", described.join(" ")),
+        detail: format!("{} This problem clears an hour after the last loss.", described.join(" ")),
         since: records.iter().map(|record| record.first_wall_ms).min().map(time_text),
         base_service: group.map(|group| service_of(group).0.to_owned()),
         service: group.map(str::to_owned),
@@ -65,7 +65,7 @@ fn describe(Loss { group, source, cause, n_events }: &Loss) -> String {
     let source = printable(source);
     match cause {
         LossCause::Overrun | LossCause::IdleGroup => {
-            format!("Retention has deleted {events} of {source} that {group} had not handled")
+            format!("Retention deleted {events} of {source} that {group} had not handled")
         }
         LossCause::Seek => format!("{group} was moved past {events} of {source}"),
         LossCause::Unsubscribed => {
@@ -75,7 +75,7 @@ fn describe(Loss { group, source, cause, n_events }: &Loss) -> String {
             format!("{group} was removed with {events} of {source} unhandled")
         }
         LossCause::TypeForgotten => {
-            format!("{group} has given up its handler of {source} with up to {events} pending")
+            format!("{group} gave up its handler for {source} with up to {events} pending")
         }
         LossCause::TopicRemoved => {
             format!("The topic {source} was removed with {events} scheduled")
@@ -98,7 +98,7 @@ const fn advice(cause: LossCause) -> &'static str {
         | LossCause::Unsubscribed
         | LossCause::GroupRemoved
         | LossCause::TypeForgotten => {
-            "They can be read in their topic until retention deletes them."
+            "You can still read them in their topic until retention deletes them."
         }
         LossCause::TopicRemoved => {
             "If they are needed, their publishers have to schedule them again."

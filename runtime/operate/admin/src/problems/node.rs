@@ -108,9 +108,9 @@ pub(crate) fn node_problems(
 fn handlers_blocked(name: &str, blocked: &BlockedThreads) -> ProblemInfo {
     ProblemInfo {
         detail: format!(
-            "All threads of its services are blocked by {}. {name} leaves the services that another \
-             node can serve, and joins them again when its handlers run. If this lasts, restart \
-             {name}. Move blocking calls into `spawn_blocking`.",
+            "All of its service threads are blocked by {}. {name} leaves the services that another node can run, and \
+             rejoins them once its handlers are unblocked. If this persists, restart {name}. Move blocking calls \
+             into `spawn_blocking`.",
             blocked.handlers
         ),
         command: "tidings service ls".to_owned(),
@@ -129,8 +129,8 @@ fn clocks_differ(name: &str, clock: ClockStatus) -> Option<ProblemInfo> {
             Severity::Error,
             format!("The clocks of {name} and {peer} differ"),
             format!(
-                "{peer} is {}, and no third node can say which clock is right. Scheduled events \
-                 can be early or late. Correct the wrong clock, or start the missing nodes.",
+                "{peer} is {}, and there is no third node to break the tie. Scheduled events can be early or late. \
+                 Correct the wrong clock, or start the missing nodes.",
                 offset_text(ahead_ms)
             ),
         ),
@@ -139,8 +139,8 @@ fn clocks_differ(name: &str, clock: ClockStatus) -> Option<ProblemInfo> {
             Severity::Warning,
             format!("The clock of {name} has jumped and is {}", offset_text(offset_ms)),
             format!(
-                "Scheduled events follow the former time, until the new one has lasted for {} \
-                 minutes. If the new time is right, a restart takes it over at once.",
+                "Scheduled events follow the old time until the new one has held for {} minutes. If the new time is \
+                 right, restart the node to adopt it immediately.",
                 JUMP_WAIT.as_secs() / 60
             ),
         ),
@@ -148,8 +148,8 @@ fn clocks_differ(name: &str, clock: ClockStatus) -> Option<ProblemInfo> {
             Severity::Warning,
             format!("The clock of {name} is {}", offset_text(offset_ms)),
             format!(
-                "{name} uses the time on which the nodes agree instead, but a second wrong clock \
-                 can move scheduled events. Synchronize the clock of its machine with NTP."
+                "{name} uses the time that the nodes agree on instead, but a second wrong clock could shift scheduled \
+                 events. Synchronize its machine's clock with NTP."
             ),
         ),
     };
@@ -167,8 +167,8 @@ fn offset_text(ahead_ms: i64) -> String {
 fn checkpoint_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
     let error = log.checkpoint_error.clone()?;
     Some(ProblemInfo {
-        detail: "Until it can, retention frees no disk space there, and its next start takes \
-                 longer. Check the directory ckpt in its data directory."
+        detail: "Until it can, retention frees no disk space there, and its next start takes longer. Check the ckpt \
+                 directory in its data directory."
             .to_owned(),
         error: Some(error),
         command: "tidings node ls".to_owned(),
@@ -182,8 +182,8 @@ fn checkpoint_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
 
 fn archive_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
     Some(ProblemInfo {
-        detail: "Until it can, it keeps its whole log, and cannot install a snapshot. No event is lost. Free \
-                 some disk space, or check the directory archive in its data directory."
+        detail: "Until it can, it keeps its whole log, and cannot install a snapshot. No event is lost. Free some \
+                 disk space, or check the archive directory in its data directory."
             .to_owned(),
         error: Some(log.archive_error.clone()?),
         command: "tidings node ls".to_owned(),
@@ -193,20 +193,20 @@ fn archive_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
 
 fn store_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
     Some(ProblemInfo {
-        detail: "Until it can, it keeps new rows in memory and writes no checkpoint. Near 128 MiB it takes no more \
-                 rows. No row is lost. Free some disk space, or check the directory store in its data directory."
+        detail: "Until it can, it keeps new rows in memory and writes no checkpoint. Near 128 MiB it stops accepting \
+                 rows. No row is lost. Free some disk space, or check the store directory in its data directory."
             .to_owned(),
         error: Some(log.store_error.clone()?),
         command: "tidings node ls".to_owned(),
-        ..problem(Severity::Error, ProblemKind::StoreFailed, format!("{name} cannot use the file of its store"))
+        ..problem(Severity::Error, ProblemKind::StoreFailed, format!("{name} cannot use its store file"))
     })
 }
 
 fn wipe_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
     Some(ProblemInfo {
-        detail: "No read returns the erased data, but its bytes stay in the files of this node. A wipe needs capacity \
-                 for a second copy of store/rows.redb. Free some disk space, or replace the node. It tries again \
-                 at least every two minutes."
+        detail: "No read returns the erased data, but its bytes remain in this node's files. A wipe needs space for a \
+                 second copy of store/rows.redb. Free some disk space, or replace the node. It retries at least \
+                 every two minutes."
             .to_owned(),
         error: Some(log.wipe_error.clone()?),
         command: "tidings node ls".to_owned(),
@@ -258,11 +258,10 @@ fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<Prob
             ..problem(severity, kind, format!("The {what} of {name} {expires}"))
         })
     };
-    let renew = "Without a valid certificate, the node cannot start or connect again. Renew it with \
-                 `tidings node certs create --renew` or your own authority; the node reads new files by \
-                 itself.";
+    let renew = "Without a valid certificate, the node cannot restart or reconnect. Renew it with `tidings node certs \
+                 create --renew` or your own authority; the node picks up new files automatically.";
     let change =
-        "Change to a new authority, as described under Certificates in docs/operations/cluster.md.";
+        "Switch to a new authority, as described under Certificates in docs/operations/cluster.md.";
     let own = expiry(OF_CERTIFICATE, "certificate", CERTIFICATE, renew, status.own_expires_ms);
     let authority = expiry(
         OF_AUTHORITY,
@@ -274,7 +273,7 @@ fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<Prob
     // Once the certificate has expired, that is also the error of reading it again.
     let error = status.error.clone().filter(|_| now_ms < status.own_expires_ms);
     let invalid = error.map(|error| ProblemInfo {
-        detail: "The node keeps working, but cannot start again with these files.".to_owned(),
+        detail: "The node keeps working, but cannot restart with these files.".to_owned(),
         error: Some(error),
         command: "tidings node certs show".to_owned(),
         ..problem(
@@ -304,12 +303,12 @@ fn shortage(name: &str, resource: Resource, node: &NodeReport) -> ProblemInfo {
             ProblemKind::OutOfFileDescriptors,
             "has run out of file descriptors",
             format!(
-                "{} Find the service that leaks files or sockets, or raise the limit of {} open \
-                 files (`ulimit -n`, `LimitNOFILE`). Nothing is lost, and the node recovers by itself.",
+                "{} Find the service that leaks files or sockets, or raise the limit of {} open files (`ulimit -n`, \
+                 `LimitNOFILE`). Nothing is lost, and the node recovers automatically.",
                 if is_paused {
                     "Publishing is paused there."
                 } else {
-                    "The node uses spare ones, but its services cannot open any."
+                    "The node is using its reserve, but its services cannot open any."
                 },
                 descriptors::limit()
             ),
@@ -319,9 +318,9 @@ fn shortage(name: &str, resource: Resource, node: &NodeReport) -> ProblemInfo {
             ProblemKind::OutOfHttpConnections,
             "has too many HTTP connections",
             format!(
-                "Idle connections are closed early, and new clients may get 429. Find the clients \
-                 that hold them. A node takes half of its {} open files for connections, at most \
-                 4,096, and one address may have a quarter of those.",
+                "Idle connections are closed early, and new clients may get 429. Find the clients that hold them. A \
+                 node allows half of its {} open files for connections, up to 4,096, and one address may use a \
+                 quarter of those.",
                 descriptors::limit()
             ),
         ),
@@ -329,24 +328,23 @@ fn shortage(name: &str, resource: Resource, node: &NodeReport) -> ProblemInfo {
             Severity::Warning,
             ProblemKind::OutOfClusterConnections,
             "has too many unknown connections at its cluster port",
-            "They show no certificate, and the oldest ones are closed. Let only other nodes reach \
-             that port."
+            "They present no certificate, and the oldest ones are closed. Restrict that port to the other nodes."
                 .to_owned(),
         ),
         Resource::Threads => (
             Severity::Error,
             ProblemKind::OutOfThreads,
             "cannot start threads",
-            "Blocking work waits for the threads that exist. Find the service that leaks threads, \
-             or raise the limit on tasks (`ulimit -u`, `TasksMax`) or on memory."
+            "Blocking work waits for the existing threads. Find the service that leaks threads, or raise the limit on \
+             tasks (`ulimit -u`, `TasksMax`) or on memory."
                 .to_owned(),
         ),
         Resource::BlockingThreads => (
             Severity::Error,
             ProblemKind::OutOfBlockingThreads,
             "has no idle thread for blocking work",
-            "Tasks of `spawn_blocking` have waited for seconds. Find the service whose blocking \
-             calls do not return, or check whether the disk stalls."
+            "`spawn_blocking` tasks have been waiting for seconds. Find the service whose blocking calls do not \
+             return, or check whether the disk is stalling."
                 .to_owned(),
         ),
         Resource::Memory => (
@@ -354,9 +352,9 @@ fn shortage(name: &str, resource: Resource, node: &NodeReport) -> ProblemInfo {
             ProblemKind::LowMemory,
             "is low on memory",
             format!(
-                "It uses {} of its {} budget, so the cluster throttles publishers to {} per second. Handlers continue, \
-                 and nothing is lost. Raise the memory limit of its container or `node.memory`, or find the service in \
-                 its process that holds the memory.",
+                "It uses {} of its {} budget, so the cluster throttles publishers to {} per second. Handlers \
+                 continue, and nothing is lost. Raise its container's memory limit or `node.memory`, or find the \
+                 service in its process that holds the memory.",
                 show_rounded_size(node.resident_bytes),
                 show_rounded_size(node.memory_budget_bytes),
                 show_rounded_size(LOW_MEMORY_BYTES_PER_SECOND.into())
@@ -375,7 +373,7 @@ fn shortage(name: &str, resource: Resource, node: &NodeReport) -> ProblemInfo {
 
 fn tail_cut(name: &str, awaited: &[NodeId]) -> ProblemInfo {
     let cause = format!(
-        "At its start, {name} cut off the end of its log, which was an unfinished write or corrupted."
+        "At startup, {name} truncated the end of its log, which was incomplete or corrupted."
     );
     let names: Vec<_> = awaited.iter().map(ToString::to_string).collect();
     if names.is_empty() {
@@ -388,10 +386,9 @@ fn tail_cut(name: &str, awaited: &[NodeId]) -> ProblemInfo {
     let nodes = names.join(" and ");
     ProblemInfo {
         detail: format!(
-            "{cause} Acknowledged events may now be only on {nodes}, so {name} votes again when it \
-             has caught up from a leader or has heard from all voters. Start {nodes}. Go on without \
-             a node only if it is lost for good: events that only that node has are then lost. See \
-             `tidings node continue-without --help`."
+            "{cause} Acknowledged events may now be only on {nodes}, so {name} votes again when it has caught up from \
+             a leader or has heard from all voters. Start {nodes}. Continue without a node only if it is lost for \
+             good: any events stored only on that node are then lost. See `tidings node continue-without --help`."
         ),
         command: "tidings node ls".to_owned(),
         ..problem(
@@ -406,9 +403,8 @@ fn fork(name: &str, peer: NodeId, index: LogIndex) -> ProblemInfo {
     if index == LogIndex::ZERO {
         return ProblemInfo {
             detail:
-                "They were started with different nodes in cluster.nodes, so they do not elect \
-                 each other. Correct the setting and restart the node. A node that joins a \
-                 running cluster must not name itself there."
+                "They were started with different nodes in cluster.nodes, so they do not elect each other. Correct \
+                 the setting and restart the node. A node that joins a running cluster must not list itself there."
                     .to_owned(),
             command: "tidings config show".to_owned(),
             ..problem(
@@ -420,11 +416,10 @@ fn fork(name: &str, peer: NodeId, index: LogIndex) -> ProblemInfo {
     }
     ProblemInfo {
         detail: format!(
-            "{peer} has committed entry {index}, and the log of {name} does not have that entry: \
-             data directories were restored from old copies, or nodes have lost data. The two do \
-             not work together, and a node halts if its history is not the leader's. Keep the data \
-             directory of a halted node: it may hold acknowledged events that the others lack. \
-             Then replace the node."
+            "{peer} has committed entry {index}, and the log of {name} does not have that entry: data directories \
+             were restored from old copies, or nodes have lost data. The two cannot work together, and a node halts \
+             if its history differs from the leader's. Keep the data directory of a halted node: it may hold \
+             acknowledged events that the others lack. Then replace the node."
         ),
         command: "tidings node ls".to_owned(),
         ..problem(

@@ -21,16 +21,16 @@ pub(crate) fn quota_exceeded(name: &CredentialName, exceeded: &QuotaExceeded) ->
         | Quota::RequestBytes
         | Quota::StateReads
         | Quota::WaitingRequests
-        | Quota::WaitingCalls => ("Its program must send fewer requests at a time.", "credential"),
+        | Quota::WaitingCalls => ("Its program must send fewer concurrent requests.", "credential"),
         Quota::CheckSeconds => {
-            ("Its program must send less data at a time, or needs simpler schemas.", "schema")
+            ("Its program must send less data at a time, or use simpler schemas.", "schema")
         }
         Quota::AuditBytes => ("`tidings credential audit` shows its changes.", "credential"),
         Quota::PublishRate => ("`tidings credential limit` changes its rate.", "credential"),
     };
     let title = format!("Credential {name} has reached its quota of {limit} {quota}");
     ProblemInfo {
-        detail: format!("It was refused or slowed down within the last five minutes. {remedy}"),
+        detail: format!("It was rejected or throttled within the last five minutes. {remedy}"),
         command: format!("tidings {listed} ls"),
         ..problem(Severity::Warning, ProblemKind::QuotaExceeded, title)
     }

@@ -24,9 +24,9 @@ pub(crate) fn requests_full(load: &CallerLoad) -> Option<ProblemInfo> {
     };
     Some(ProblemInfo {
         detail: format!(
-            "{} for an answer of {group}, and the quota has capacity for {n_open_max}. Further requests are refused with \
-             T0150 and are not stored; other callers and other services go on. Capacity returns when {group} handles these \
-             requests, and when their tickets are answered or expire.",
+            "{} for an answer from {group}, and the quota allows {n_open_max}. Additional requests are rejected with \
+             T0150 and are not stored; other callers and services are not affected. Capacity frees up when {group} \
+             handles these requests, and when their tickets are answered or expire.",
             count(*n_open, "request waits", "requests wait"),
         ),
         base_service: Some(service_of(group.as_str()).0.to_owned()),
@@ -35,7 +35,7 @@ pub(crate) fn requests_full(load: &CallerLoad) -> Option<ProblemInfo> {
         ..problem(
             Severity::Error,
             ProblemKind::RequestsFull,
-            format!("{group} has too many open requests of {caller}"),
+            format!("{group} has too many open requests from {caller}"),
         )
     })
 }
@@ -50,16 +50,16 @@ pub(crate) fn missed_tickets(group: &ServiceInfo, counts: MissedCounts) -> Probl
         ),
         (
             counts.n_unknown,
-            "found no request, which was answered long before, erased, or undone by a restore",
+            "found no request, because it was answered long ago, erased, or undone by a restore",
         ),
-        (counts.n_not_named, "had no right, because the ticket does not name this service"),
+        (counts.n_not_named, "lacked permission, because the ticket does not name this service"),
     ];
     let reasons = reasons.into_iter().filter(|&(n_answers, _)| n_answers > 0);
     let sentences: Vec<_> = reasons
         .map(|(n_answers, why)| format!("{} {why}.", count(n_answers, "answer", "answers")))
         .collect();
     ProblemInfo {
-        detail: format!("{} The other work of these handlers is committed.", sentences.join(" ")),
+        detail: format!("{} The rest of these handlers' work was committed.", sentences.join(" ")),
         base_service: Some(group.base_service.clone()),
         service: Some(name.clone()),
         command: format!("tidings service show {name}"),
@@ -84,7 +84,7 @@ mod tests {
             CallerLoad { group, caller: Some("web".to_owned()), n_open: 899, n_open_max: 1_000 };
         assert_eq!(requests_full(&load), None);
         let found = requests_full(&CallerLoad { n_open: 900, ..load }).unwrap();
-        assert_eq!(found.title, "carts has too many open requests of credential web");
+        assert_eq!(found.title, "carts has too many open requests from credential web");
         assert_eq!(found.command, "tidings service show carts");
     }
 
@@ -93,6 +93,6 @@ mod tests {
         let counts = MissedCounts { n_unknown: 2, ..MissedCounts::default() };
         let detail = missed_tickets(&ServiceInfo::default(), counts).detail;
         assert!(detail.starts_with("2 answers found no request"), "{detail}");
-        assert!(!detail.contains("deadline") && !detail.contains("no right"), "{detail}");
+        assert!(!detail.contains("deadline") && !detail.contains("lacked permission"), "{detail}");
     }
 }

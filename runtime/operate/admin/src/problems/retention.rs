@@ -15,7 +15,7 @@ pub(crate) fn held_back(held: &HeldBack, topic: &str, group: &ServiceInfo) -> Pr
     let severity = if held.n_bytes < SEGMENT_BYTES { Severity::Notice } else { Severity::Warning };
     ProblemInfo {
         detail: format!(
-            "{name} has not settled {event}, so {n_events} with {} cannot be deleted. Other topics are not affected.",
+            "{name} has not settled {event}, so {n_events} ({}) cannot be deleted. Other topics are not affected.",
             show_rounded_size(held.n_bytes)
         ),
         base_service: Some(group.base_service.clone()),

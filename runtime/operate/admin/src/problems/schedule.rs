@@ -17,8 +17,9 @@ const SCHEDULES_SHOWN_MAX: usize = 10;
 pub(crate) fn schedule_full(topic: &str) -> ProblemInfo {
     ProblemInfo {
         detail: format!(
-            "Its scheduled events have reached the quota of {}. Until some are due or cancelled, publishers \
-             that schedule an event get an error, and such handlers are retried. Other topics are not affected.",
+            "Its scheduled events have reached the quota of {}. Until some are due or cancelled, publishers that \
+             schedule an event get an error, and handlers that schedule one are retried. Other topics are not \
+             affected.",
             show_rounded_size(TOPIC_SCHEDULED_BYTES_MAX)
         ),
         command: format!("tidings event scheduled --topic {topic}"),
@@ -53,7 +54,7 @@ pub(crate) fn overdue_schedules(state: &StateMachine, wall_ms: u64) -> Vec<Probl
             }
             Err(refused) => refused.to_string(),
             Ok(()) => {
-                "there is no leader, or its disk is full, or its log lines name an error".to_owned()
+                "there is no leader, or its disk is full, or its logs show an error".to_owned()
             }
         };
         let group = schedule
@@ -62,7 +63,7 @@ pub(crate) fn overdue_schedules(state: &StateMachine, wall_ms: u64) -> Vec<Probl
             .and_then(|it| Some(state.groups().topics_of(it)?.0.to_string()));
         ProblemInfo {
             detail: format!(
-                "Its tick is not published, because {cause}. Afterwards, one tick stands for all missed times."
+                "Its tick is not published, because {cause}. Once it resumes, a single tick covers all missed ones."
             ),
             since: Some(time_text(schedule.next_ms)),
             base_service: group.clone(),
@@ -83,8 +84,8 @@ pub(crate) fn schedules_ahead(state: &StateMachine, wall_ms: u64) -> Vec<Problem
     let is_ahead = |it: &CronSchedule| it.last.is_some_and(|last| last.due_ms > wall_ms + LATE_MS);
     let describe = |(name, schedule): (&ScheduleName, &CronSchedule)| ProblemInfo {
         detail: format!(
-            "Its last tick is in the future, so it does not tick before {}. If the clock is right now, an extra tick \
-             sets the schedule back.",
+            "Its last tick is in the future, so it does not tick before {}. If the clock is now correct, trigger an \
+             extra tick to reset the schedule.",
             time_text(schedule.next_ms)
         ),
         command: format!("tidings schedule run {name}"),

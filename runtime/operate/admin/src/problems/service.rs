@@ -30,7 +30,7 @@ impl Trouble {
 
     /// The problem of a service on `places`, which names nodes or instances.
     pub(super) fn problem(self, service: &str, places: &str, reason: &str) -> ProblemInfo {
-        let heals = "It is tried again and again, and recovers by itself once the cause is fixed.";
+        let heals = "It keeps retrying, and recovers automatically once the cause is fixed.";
         let (severity, kind, verb, advice) = match self {
             Self::CannotStart => {
                 (Severity::Critical, ProblemKind::CannotStart, "cannot start", heals)
@@ -48,7 +48,7 @@ impl Trouble {
                 Severity::Critical,
                 ProblemKind::Stopped,
                 "has stopped",
-                "Only a restart lets it run again.",
+                "It stays stopped until you restart it.",
             ),
         };
         ProblemInfo {

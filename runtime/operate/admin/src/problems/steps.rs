@@ -14,13 +14,13 @@ pub(crate) fn steps_full(load: &StepLoad) -> Option<ProblemInfo> {
     let cause = if *lacks_disk_space {
         format!(
             "{jobs} {} MiB of step results, and the service has used up its disk quota. Add disk space, or return \
-             less from steps.",
+             smaller step results.",
             result_bytes >> 20
         )
     } else if is_nearly_full(*n_bytes, *quota_bytes) {
         format!(
-            "{jobs} {} KiB of step records in memory, and the service's quota is {} KiB. Let fewer jobs wait between \
-             their steps.",
+            "{jobs} {} KiB of step records in memory, and the service's quota is {} KiB. Reduce the number of jobs \
+             that wait between steps.",
             n_bytes >> 10,
             quota_bytes >> 10
         )
@@ -30,8 +30,8 @@ pub(crate) fn steps_full(load: &StepLoad) -> Option<ProblemInfo> {
     let service = service_of(group.as_str()).0;
     Some(ProblemInfo {
         detail: format!(
-            "{cause} Beyond the quota, new jobs wait without using attempts, while jobs that have begun continue. \
-             Capacity returns as they finish."
+            "{cause} Beyond the quota, new jobs wait without using attempts, while jobs that have started continue. \
+             Capacity frees up as they finish."
         ),
         base_service: Some(service.to_owned()),
         service: Some(group.to_string()),
@@ -39,7 +39,7 @@ pub(crate) fn steps_full(load: &StepLoad) -> Option<ProblemInfo> {
         ..problem(
             Severity::Error,
             ProblemKind::StepsFull,
-            format!("{service} has no capacity for further steps"),
+            format!("{service} has no capacity for more steps"),
         )
     })
 }
@@ -65,6 +65,6 @@ mod tests {
         let on_disk = steps_full(&StepLoad { lacks_disk_space: true, ..load.clone() }).unwrap();
         assert!(on_disk.detail.starts_with("2 unfinished jobs hold 3 MiB"), "{on_disk:?}");
         let found = steps_full(&StepLoad { n_bytes: 900, ..load }).unwrap();
-        assert_eq!(found.title, "exports has no capacity for further steps");
+        assert_eq!(found.title, "exports has no capacity for more steps");
     }
 }

@@ -21,8 +21,8 @@ fn of_versions_up_to(known: ClusterVersion, nodes: &[NodeInfo]) -> Option<Proble
     let command = "tidings node ls".to_owned();
     if let Some(too_old) = names(running.filter(|node| node.cluster_version_max < current)) {
         let detail = format!(
-            "Such a node cannot join the cluster. Start a newer tidings on {too_old}, or remove the setting \
-             cluster.version_max there."
+            "Such a node cannot join the cluster. Start a newer tidings on {too_old}, or remove the \
+             cluster.version_max setting there."
         );
         let title = format!("Cluster version {current} is too new for {too_old}");
         return Some(ProblemInfo {
@@ -36,8 +36,8 @@ fn of_versions_up_to(known: ClusterVersion, nodes: &[NodeInfo]) -> Option<Proble
         .filter(|node| node.state != NodeState::Up || node.cluster_version_max < newest);
     let awaited = names(awaited).filter(|_| current < newest)?;
     let detail = format!(
-        "Until all nodes run the newer tidings without cluster.version_max, the cluster keeps version {current}, \
-         and each node can go back."
+        "Until all nodes run the newer tidings without cluster.version_max, the cluster keeps version {current}, and \
+         each node can be rolled back."
     );
     let title = format!("The upgrade to cluster version {newest} waits for {awaited}");
     Some(ProblemInfo {

@@ -42,7 +42,7 @@ fn safe_to_stop(node: NodeId, views: &Views, leader: Option<&LeaderView<'_>>) ->
     match leader {
         _ if views.len() == 1 => (false, "it is the only node".to_owned()),
         _ if member == Some(&Membership::Learner) => (true, "it does not vote".to_owned()),
-        None => (false, "this node reaches no leader, so it cannot tell".to_owned()),
+        None => (false, "this node cannot reach a leader, so it cannot tell".to_owned()),
         Some(_) if member != Some(&Membership::Voter) => (true, "it does not vote".to_owned()),
         Some(leader) => leader.safe_to_stop(node),
     }
@@ -99,7 +99,7 @@ impl<'a> LeaderView<'a> {
             MemberStatus { is_corrupted: true, .. } => {
                 Some("is corrupted and must be repaired first")
             }
-            MemberStatus { is_full: true, .. } => Some("must have disk space first"),
+            MemberStatus { is_full: true, .. } => Some("needs disk space first"),
             MemberStatus { is_caught_up: false, .. } => Some("must catch up first"),
             MemberStatus { long_round_trip: Some(_), .. } => Some("answers too slowly"),
             _ => None,
@@ -117,7 +117,7 @@ impl<'a> LeaderView<'a> {
         }
         if self.responding(node).is_none() {
             let is_up = self.views.get(&node).is_some_and(|view| view.node.state == NodeState::Up);
-            let reason = if is_up { "the leader does not reach it" } else { "it is down" };
+            let reason = if is_up { "the leader cannot reach it" } else { "it is down" };
             return (true, reason.to_owned());
         }
         let fit: Vec<_> = up.iter().filter(|other| self.obstacle(other).is_none()).collect();
@@ -130,7 +130,7 @@ impl<'a> LeaderView<'a> {
             fit.iter().filter(|other| self.are_linked(next, other.node)).count() >= majority
         };
         if node == self.leader && !fit.iter().any(|next| can_lead(next.node)) {
-            return (false, "the other nodes do not reach each other".to_owned());
+            return (false, "the other nodes cannot reach each other".to_owned());
         }
         (true, format!("{remain} remain, which is a majority"))
     }
@@ -156,23 +156,23 @@ impl<'a> LeaderView<'a> {
         let is_leader_corrupted = self.member(leader).is_some_and(|it| it.is_corrupted);
         let cause = if !member.responds {
             format!(
-                "It runs, but the leader {leader} gets no answer from it. Check the network between \
-                 the two, and their logs."
+                "It is running, but the leader {leader} gets no answer from it. Check the network between the two, \
+                 and their logs."
             )
         } else if is_leader_corrupted {
             format!("The leader {leader} is corrupted, and no healthy node can take over.")
         } else {
             format!(
-                "It answers the leader {leader}, but comes no closer. Check its disk and its log."
+                "It answers the leader {leader}, but is not making progress. Check its disk and its log."
             )
         };
         ProblemInfo {
-            detail: format!("{cause} It lacks {entries_behind} of the committed log entries."),
+            detail: format!("{cause} It is missing {entries_behind} of the committed log entries."),
             command: "tidings node ls".to_owned(),
             ..problem(
                 Severity::Error,
                 ProblemKind::NotCatchingUp,
-                format!("{node} does not catch up"),
+                format!("{node} is not catching up"),
             )
         }
     }
@@ -252,7 +252,7 @@ mod tests {
         };
         check("only 1 of 3 nodes would remain, and 2 are needed", |_, it| it.responds = false);
         check("n3 must catch up first", |_, it| it.is_caught_up = false);
-        check("n3 must have disk space first", |_, it| it.is_full = true);
+        check("n3 needs disk space first", |_, it| it.is_full = true);
         check("n3 is corrupted and must be repaired first", |_, it| it.is_corrupted = true);
         check("n3 answers too slowly", |_, it| it.long_round_trip = Some(Default::default()));
         check("n3 has halted", |node, _| node.role = NodeRole::Halted);

@@ -39,7 +39,7 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelEvents>) -> ApiResult<Canc
     };
     if is_forced && !is_operator {
         let detail = format!(
-            "only an operator of {name} can force a cancellation, because that skips the compensation; leave out `force`"
+            "only an operator of {name} can force a cancellation, because that skips the compensation; omit `force`"
         );
         return Err(Problem::new(error_codes::FORBIDDEN, detail));
     }
@@ -89,9 +89,7 @@ fn target(body: CancellationRequest) -> Result<CancelTarget, Problem> {
         return match (key.filter(|_| !names_event), run, parent) {
             (Some(key), Some(id), None) => Ok(CancelTarget::Run { key, id }),
             (Some(key), None, Some(token)) => Ok(CancelTarget::Parent { key, token }),
-            _ => {
-                Err(wrong("give key with either run or parent, and leave out topic, offset and id"))
-            }
+            _ => Err(wrong("specify key with either run or parent, and omit topic, offset and id")),
         };
     }
     let topic: Option<TopicName> =
@@ -102,7 +100,7 @@ fn target(body: CancellationRequest) -> Result<CancelTarget, Problem> {
         }
         (Some(topic), None, Some(id), None) => Ok(CancelTarget::Id { topic, id }),
         (topic, None, None, Some(key)) => Ok(CancelTarget::Key { topic, key }),
-        _ => Err(wrong("give topic and offset, or topic and id, or key with or without topic")),
+        _ => Err(wrong("specify topic and offset, or topic and id, or key with or without topic")),
     }
 }
 

@@ -23,7 +23,7 @@ pub(crate) async fn show(api: Api, call: Call<ShowChain>) -> ApiResult<ChainInfo
             ChainOf::Position(topic(name)?, Offset::new(offset))
         }
         _ => {
-            let detail = "give `id` with or without `topic`, or a `key` that is not empty, or `topic` and `offset`";
+            let detail = "specify `id` with or without `topic`, or a non-empty `key`, or `topic` and `offset`";
             return Err(Problem::new(error_codes::BAD_QUERY, detail));
         }
     };

@@ -21,8 +21,8 @@ use crate::problem::Problem;
 pub(crate) async fn live(api: Api, call: Call<Watch>) -> ApiResult {
     let Some(body) = api.live().stream(call.request.caller(), call.request.identity()) else {
         let detail = format!(
-            "too many clients are watching this node, which serves at most {LIVE_VIEWERS_MAX} and keeps some \
-             places for other credentials; close a dashboard"
+            "too many clients are watching this node, which serves at most {LIVE_VIEWERS_MAX} and reserves some slots \
+             for other credentials; close a dashboard"
         );
         return Err(Problem::new(error_codes::TOO_MANY_REQUESTS, detail));
     };

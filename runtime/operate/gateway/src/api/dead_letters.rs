@@ -214,7 +214,7 @@ fn parse_selection(
 
 /// Error for a body with none, or several, of the fields that exclude each other.
 pub(crate) fn wrong_shape(one_of: &str) -> Problem {
-    Problem::new(error_codes::WRONG_SHAPE, format!("send {one_of}, one of them"))
+    Problem::new(error_codes::WRONG_SHAPE, format!("send exactly one of these: {one_of}"))
 }
 
 #[cfg(test)]

@@ -52,9 +52,7 @@ fn query(group: GroupName, body: EntriesRequest) -> Result<EntryQuery, Problem> 
         from.is_some() || to.is_some() || prefix.is_some() || reverse || limit.is_some();
     let selection = match names {
         Some(_) if has_range => {
-            return Err(wrong(
-                "names replaces from, to, prefix, reverse and limit; leave them out",
-            ));
+            return Err(wrong("names replaces from, to, prefix, reverse and limit; omit them"));
         }
         Some(names) => EntrySelection::Names(names),
         None => {

@@ -29,8 +29,8 @@ use crate::problem::Problem;
 /// The shortest wait for an answer. A repeat with `wait_ms=0` needs a moment to find the answer that exists already.
 const WAIT_MIN: Duration = Duration::from_millis(50);
 
-const UNAVAILABLE: &str = "the answer is no longer kept, the service has left the topic, or the first event with \
-                           this id was no request of this caller to this service";
+const UNAVAILABLE: &str = "the answer is no longer kept, the service has left the topic, or the first event with this \
+                           ID was not a request from this caller to this service";
 
 /// Waits for the answer to a request that is stored already.
 pub(crate) async fn wait(api: Api, call: Call<WaitForReply>) -> ApiResult<PublishedInfo> {

@@ -288,7 +288,7 @@ fn check_fields(
         ),
         (
             body.timers.keys().any(|name| !is_reserved(name)) && !plan.handles_timers(),
-            "the handler has set a timer, but the plan has no handler of timers",
+            "the handler set a timer, but the plan has no timer handler",
         ),
         (
             body.timers.keys().any(|name| is_reserved(name)) && !plan.handles(WORKFLOW_TIMER_TYPE),

@@ -22,8 +22,8 @@ use crate::problem::Problem;
 /// The milliseconds since the client sent the first attempt whose outcome it does not know.
 const RETRY_AGE: &str = "tidings-retry-age-ms";
 
-const MAY_BE_STORED_TWICE: &str = "events of a retry may be stored twice, because the cluster has forgotten the ids \
-                                   of their first attempt meanwhile";
+const MAY_BE_STORED_TWICE: &str = "retried events may be stored twice, because the cluster no longer remembers the \
+                                   IDs from their first attempt";
 
 /// A retry whose events may be stored already.
 pub(super) struct Retry {
@@ -65,7 +65,7 @@ impl Retry {
             return Ok(());
         }
         let detail = format!(
-            "the first attempt was sent {age:.1?} ago, and the topic remembers ids only for {window:.1?}"
+            "the first attempt was sent {age:.1?} ago, and the topic remembers IDs only for {window:.1?}"
         );
         Err(Problem::new(error_codes::IDS_FORGOTTEN, detail))
     }
@@ -132,7 +132,7 @@ impl Arrival {
         }
         let detail = format!(
             "the node was suspended or overloaded, so the request may have waited for {waited:.1?}, and the topic \
-             remembers ids only for {window:.1?}; nothing was stored, so send it again"
+             remembers IDs only for {window:.1?}; nothing was stored, so send it again"
         );
         Err(Problem::new(error_codes::UNAVAILABLE, detail))
     }

@@ -103,7 +103,8 @@ fn filter(query: RunPageQuery) -> Result<RunFilter, Problem> {
         RunCursor::default()
     } else {
         let decoded = URL_SAFE_NO_PAD.decode(cursor).ok().and_then(|it| codec::decode(&it).ok());
-        decoded.ok_or_else(|| bad_query("`cursor` is not the cursor of a response".to_owned()))?
+        decoded
+            .ok_or_else(|| bad_query("`cursor` must come from a previous response".to_owned()))?
     };
     Ok(RunFilter {
         statuses,

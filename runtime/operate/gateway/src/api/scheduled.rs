@@ -18,7 +18,7 @@ const LIMIT_MAX: usize = 1_000;
 pub(crate) async fn list(api: Api, call: Call<ListScheduled>) -> ApiResult<ScheduledList> {
     let limit = call.query.limit.unwrap_or(LIMIT_DEFAULT);
     if !(1..=LIMIT_MAX).contains(&limit) {
-        let detail = format!("limit {limit} is not 1 to {LIMIT_MAX}");
+        let detail = format!("limit {limit} is not between 1 and {LIMIT_MAX}");
         return Err(Problem::new(error_codes::BAD_QUERY, detail));
     }
     let name = call.query.topic.map(topic).transpose()?;

@@ -89,7 +89,7 @@ fn checked_text(sent: &RawValue, owner: &SchemaOwner) -> Result<(String, Vec<Str
 
 fn topic_and_type(name: String, event_type: String) -> Result<(TopicName, String), Problem> {
     if !is_word(&event_type) {
-        let detail = "a type has 1 to 255 visible ASCII characters, such as user.signed_up.v1";
+        let detail = "a type must be 1 to 255 visible ASCII characters, such as user.signed_up.v1";
         return Err(Problem::new(error_codes::BAD_PATH, detail));
     }
     Ok((topic(name)?, event_type))

@@ -61,11 +61,11 @@ fn checked_key(version: Version, headers: &HeaderMap) -> Result<&[u8], Problem> 
         (SEC_WEBSOCKET_PROTOCOL, SUBPROTOCOL),
     ] {
         if !has_token(headers, &name, token) {
-            return Err(refusal(format!("the request lacks the header `{name}: {token}`")));
+            return Err(refusal(format!("the request is missing the header `{name}: {token}`")));
         }
     }
     let key = headers.get(SEC_WEBSOCKET_KEY).map(HeaderValue::as_bytes);
-    key.ok_or_else(|| refusal(format!("the request lacks the header `{SEC_WEBSOCKET_KEY}`")))
+    key.ok_or_else(|| refusal(format!("the request is missing the header `{SEC_WEBSOCKET_KEY}`")))
 }
 
 fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {

@@ -82,7 +82,7 @@ pub(crate) async fn remove(api: Api, call: Call<RemoveState>) -> ApiResult<State
 fn checked(query: KeyPageQuery) -> Result<StateQuery, Problem> {
     let limit = page_limit(query.limit, PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX)?;
     let cursor = URL_SAFE_NO_PAD.decode(query.cursor);
-    let cursor = cursor.map_err(|_| bad_query("`cursor` is not the cursor of a response"))?;
+    let cursor = cursor.map_err(|_| bad_query("`cursor` must come from a previous response"))?;
     Ok(StateQuery {
         prefix: query.prefix.into(),
         cursor: cursor.into(),

@@ -151,8 +151,8 @@ impl GenericHead {
         headers.clone_from(inherited);
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
         for (name, value) in self.headers {
-            let name = HeaderName::try_from(name)
-                .map_err(|_| invalid("the name of a header is invalid"))?;
+            let name =
+                HeaderName::try_from(name).map_err(|_| invalid("a header name is invalid"))?;
             if name == AUTHORIZATION || name == HOST {
                 return Err(invalid(&format!("only the upgrade can have the header {name}")));
             }

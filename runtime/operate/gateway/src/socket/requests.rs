@@ -59,7 +59,7 @@ impl RequestKind {
                 | Route::ExportEntries
                 | Route::ExportRetractions,
             ) => {
-                let detail = format!("{} needs a connection of its own", matched.pattern);
+                let detail = format!("{} needs its own connection", matched.pattern);
                 Err(Problem::new(error_codes::NOT_FOR_SOCKET, detail))
             }
             Some(Route::Lease) => {

@@ -162,8 +162,8 @@ fn a_wrong_ask_is_refused_and_sends_no_request() {
         fields
     };
     for (fields, code, detail) in [
-        (second_with("id", json!("mine")), "T0322", "chosen id"),
-        (second_with("deliver_at", json!("1m")), "T0322", "published later"),
+        (second_with("id", json!("mine")), "T0322", "custom ID"),
+        (second_with("deliver_at", json!("1m")), "T0322", "scheduled for later"),
         (second_with("data", json!(1)), "T0129", "ask 1 of users@0: request 2"),
         (second_with("service", Value::Null), "T0203", "request 2"),
         (second_with("grop", json!("stock")), "T0203", "grop"),

@@ -42,7 +42,7 @@ fn requests_streams_and_leases_end_when_time_runs_out() {
     for request in ["GET /v1/status", "GET /v1/topics", "POST /v1/topics/users/events"] {
         let refusal = ann.ask(&node, request, "");
         assert_eq!(refusal.status, 401, "{request}");
-        let reason = format!("has expired at {}", expires_at.as_str().unwrap());
+        let reason = format!("expired at {}", expires_at.as_str().unwrap());
         assert!(refusal.text().contains(&reason), "{}", refusal.text());
     }
     assert_eq!(expire_in(&node, "ann", None)["expires_at"], Value::Null);

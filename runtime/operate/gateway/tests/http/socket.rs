@@ -155,7 +155,7 @@ fn a_message_that_cannot_be_answered_closes_the_socket_with_a_reason() {
         (message(&json!({"id": "é".repeat(100)}), ""), 1008, "invalid head"),
         (message(&json!({"id": 1}), ""), 1008, "id and path"),
         (message(&long_head, ""), 1008, "16384 bytes"),
-        (native(1, "subscribe", "mail", SUBSCRIPTION).repeat(2), 1008, "the id 1"),
+        (native(1, "subscribe", "mail", SUBSCRIPTION).repeat(2), 1008, "the ID 1"),
         (native(1, "novelty", "mail", ""), 1008, "invalid head"),
         (message(&json!({"id": 1, "op": "publish", "path": EVENTS}), ""), 1008, "id and op"),
         (message(&json!({"id": 1, "op": "publish", "headers": {"a": "b"}}), ""), 1008, "headers"),

@@ -51,8 +51,7 @@ fn a_registration_has_warnings_and_a_refusal_has_a_pointer() {
     };
     let schema =
         json!({"properties": {"id": {"pattern": "^(?!-)"}}, "additionalProperties": false});
-    let unchecked =
-        "#/properties/id has a pattern that is not checked, because lookaround can take any time";
+    let unchecked = "#/properties/id has a pattern that is not checked, because lookaround can take unbounded time";
     assert_eq!(put("", &schema)["warnings"], json!([unchecked]));
     let of_consumer = put("?service=billing", &schema)["warnings"].to_string();
     assert!(of_consumer.contains("#/additionalProperties forbids unknown fields"), "{of_consumer}");

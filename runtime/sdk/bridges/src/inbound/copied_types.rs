@@ -126,9 +126,9 @@ impl OtherKey {
         let Self { event_type, position, at } = self;
         (now < *at + SHOWN_FOR).then(|| {
             format!(
-                "The key of the message at {position} differs from the key field of its type {event_type}. The key of \
-                 the message decides about order, state and erasures. Name the field in the bridge's `key_from`, or \
-                 change the key of the type."
+                "The key of the message at {position} differs from the key field of its type {event_type}. The message \
+                 key determines ordering, state and erasures. Name the field in the bridge's `key_from`, or \
+                 change the type's key."
             )
         })
     }

@@ -28,7 +28,7 @@ mod with_client {
             settings.credentials =
                 Some(Credentials::Bearer { token: config.token.expose().to_owned() });
         }
-        Registry::new(settings).map_err(|error| format!("the table `registry` is wrong: {error}"))
+        Registry::new(settings).map_err(|error| format!("the `registry` table is invalid: {error}"))
     }
 
     fn read(setting: &str, file: &Path) -> Result<Option<String>, String> {

@@ -22,7 +22,7 @@ pub(super) async fn has_capacity(
         Err(error) => return Err(error),
     };
     let warning = format!(
-        "Reports are missing from the topic {name}: {refused}. The log lines have the position of each refused \
+        "Reports are missing from the topic {name}: {refused}. The log shows the position of each rejected \
          message, which stays at the broker until its retention ends."
     );
     bridge.status.set_warning("reports", Some(warning));

@@ -45,7 +45,7 @@ impl Survey {
         }
         // Kafka cannot remove partitions again, so running cells go on with their own number.
         let warning = |error| {
-            format!("{error}. The cells refuse the messages of publishers that use the new number.")
+            format!("{error}. The cells reject messages from publishers that use the new number.")
         };
         bridge.status.set_warning("cells", checked.err().map(warning));
         let mut starts = Vec::new();

@@ -155,8 +155,8 @@ impl Broker for KafkaBroker {
         let replicas =
             topics.iter().map(|(name, it)| (name.as_str(), it.n_replicas.load(Ordering::Relaxed)));
         let remedy = format!(
-            "Run three brokers, add replicas to the topics that begin with {}. by kafka-reassign-partitions, and set \
-             their min.insync.replicas to 2.",
+            "Run three brokers, add replicas to the topics that begin with {}. using kafka-reassign-partitions, and \
+             set their min.insync.replicas to 2.",
             self.config.name
         );
         let few_replicas = replicas_warning(replicas.filter(|(_, n)| *n > 0), &remedy);

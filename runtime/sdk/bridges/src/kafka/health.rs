@@ -87,7 +87,7 @@ impl Health {
         let (partition, Transaction { offset, .. }) = self.transactions.iter().find(is_old)?;
         Some(format!(
             "A transaction is open at offset {offset} in partition {partition} of {topic}, and all later messages of \
-             that partition wait until it ends. kafka-transactions finds its producer."
+             that partition wait until it ends. Use kafka-transactions to find its producer."
         ))
     }
 
@@ -110,7 +110,7 @@ impl Health {
         // A member whose attempts fail goes through all these states, again and again.
         let joining = ["init", "wait-join", "wait-metadata", "wait-sync"];
         (self.is_member && joining.contains(&&*group.join_state)).then_some(
-            "the consumer group does not finish its rebalance; check its other members, and that \
+            "the consumer group is stuck rebalancing; check its other members, and that \
              __consumer_offsets has enough replicas in sync",
         )
     }

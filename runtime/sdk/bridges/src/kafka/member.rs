@@ -164,8 +164,8 @@ impl<C: ConsumerContext + AsRef<Reports> + 'static> Member<C> {
     fn report_loss(&self, loss: &str) {
         if self.has_joined {
             self.reports().status.lost(format!(
-                "{} {loss}. Messages that were not handled yet are lost. Reading goes on with the messages that have \
-                 taken their place.",
+                "{} {loss}. Messages that were not handled yet are lost. Reading continues with the messages that \
+                 replaced them.",
                 self.topic
             ));
         }

@@ -145,7 +145,7 @@ impl Reports {
     /// Warns that keys have moved to other partitions.
     pub(super) fn warn_of_new_partitions(&self) {
         let warning = format!(
-            "The topic {} has got more partitions, so most keys have moved to another partition. Messages from after \
+            "The topic {} now has more partitions, so most keys have moved to another partition. Messages from after \
              that change can overtake earlier messages of their key.",
             self.topic
         );
@@ -200,8 +200,8 @@ impl ClientContext for Reports {
         }
         let mut health = self.watch.health.lock();
         health.update(&statistics);
-        let quota = "Kafka delays the bridge, because it has used up a quota of its user or of its client.id. \
-                     kafka-configs shows and changes quotas.";
+        let quota = "Kafka delays the bridge, because it exceeded a quota for its user or client.id. Use \
+                     kafka-configs to view or change quotas.";
         self.status.set_warning("quota", health.is_throttled().then(|| quota.to_owned()));
         if health.has_new_partitions(&statistics) {
             self.warn_of_new_partitions();

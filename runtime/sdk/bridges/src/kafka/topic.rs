@@ -202,9 +202,9 @@ async fn create(bridge: &Bridge, name: &str, n_brokers: usize) -> Result<Placeme
     if let Some(code) = refusal.filter(|code| *code != Code::TopicAlreadyExists) {
         let remedy = match code {
             Code::TopicAuthorizationFailed => "create it, or allow the user to Create it",
-            Code::InvalidReplicationFactor => "start more brokers, or lower the setting replicas",
+            Code::InvalidReplicationFactor => "start more brokers, or lower the replicas setting",
             Code::OperationTimedOut | Code::RequestTimedOut => {
-                "check that a majority of Kafka's controllers runs"
+                "check that a majority of Kafka's controllers are running"
             }
             _ => "create it with Kafka's tools",
         };

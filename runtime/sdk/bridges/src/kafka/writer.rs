@@ -162,7 +162,8 @@ impl KafkaWriter {
         match spawn_blocking(ask).await {
             Ok(Ok(Some(fault))) => format!("{UNCONFIRMED}: {fault}"),
             Ok(Ok(None)) => self.reports.explain(format!(
-                "{UNCONFIRMED}: check that the brokers of {} answer, and that a majority of Kafka's controllers runs",
+                "{UNCONFIRMED}: check that the brokers of {} answer, and that a majority of Kafka's controllers \
+                 are running",
                 self.topic
             )),
             Ok(Err(_)) | Err(_) => self.reports.explain(format!("{UNCONFIRMED}: no broker answers")),

@@ -111,6 +111,7 @@ pub(crate) fn advice_to_decode(headers: &[Header], payload: &[u8]) -> Option<Str
         ));
     }
     payload.starts_with(br#"{"schema":{"#).then(|| {
-        "the value is an envelope of Kafka Connect; set the bridge's format to connect or debezium".to_owned()
+        "the value is a Kafka Connect envelope; set the bridge's format to connect or debezium"
+            .to_owned()
     })
 }

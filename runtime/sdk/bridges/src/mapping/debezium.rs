@@ -57,7 +57,7 @@ impl Changes {
             return Ok(None);
         }
         let change = Change::parse(&content.value_json()?).ok_or(
-            "the value is no change of a row: it lacks `source`, or an `op` of c, u, d, r or t; if a transformation \
+            "the value is not a row change: it lacks `source`, or an `op` of c, u, d, r or t; if a transformation \
              has unwrapped it, set format = \"connect\"",
         )?;
         let table = change.source.text("table").or_else(|| change.source.text("collection"));
@@ -78,7 +78,7 @@ impl Changes {
             Operation::Truncate => Some(Json::empty_object()),
         };
         if payload.is_none() && config.payload_from.is_none() {
-            return Err("the change has no row, as after an update of a document that is deleted by now; to get \
+            return Err("the change has no row, as after an update of a document that has since been deleted; to get \
                  such changes, set payload_from = \"value\""
                 .to_owned());
         }

@@ -134,7 +134,7 @@ fn a_refused_message_has_its_original_bytes_and_the_key_of_its_event() {
     let too_long = format!(r#"{{"type":"{}","data":{{"user":"ada"}}}}"#, "x".repeat(300));
     for (value, key, reason) in [
         (r#"{"data":{"user":"ada"}}"#, "ada", "type_from is /type, where the message has no value"),
-        (r#"{"type":[],"data":{"user":"ada"}}"#, "ada", "neither a text nor a number"),
+        (r#"{"type":[],"data":{"user":"ada"}}"#, "ada", "neither a string nor a number"),
         (&too_long, "ada", "type"),
         (r#"{"type":"a","data":{"user":null}}"#, "", "key_from is /data/user"),
         ("<a/>", "", "the value is not JSON"),
@@ -280,7 +280,7 @@ fn the_whole_envelope_can_be_the_payload() {
 #[test]
 fn a_value_that_is_no_change_is_refused_with_the_key_of_its_row() {
     let event = only(&config(MessageFormat::Debezium), message(r#"{"id":1}"#, r#"{"id":1}"#, &[]));
-    assert!(event.check().unwrap_err().contains("no change of a row"));
+    assert!(event.check().unwrap_err().contains("not a row change"));
     assert_eq!(event.fields.key, "1");
 }
 

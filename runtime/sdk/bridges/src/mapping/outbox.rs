@@ -30,7 +30,7 @@ pub(super) fn read(content: &Content<'_>, config: &BridgeConfig) -> Result<Optio
         return Ok(None);
     }
     let change = Change::parse(&content.value_json()?).ok_or(
-        "the message has no header `id`, as Debezium's event router sets it, and is no change of a row either",
+        "the message has no header `id`, which Debezium's event router sets, and is not a row change either",
     )?;
     match change.operation {
         Operation::Create | Operation::Read => of_change(content, &change, config).map(Some),

@@ -114,8 +114,8 @@ impl Broker for NatsBroker {
         let streams: Vec<_> =
             self.replicas.lock().iter().map(|(it, n)| (self.stream(*it), *n)).collect();
         let remedy = format!(
-            "Run NATS as a cluster of three servers, and `nats stream edit STREAM --replicas 3` for each stream that \
-             begins with {}-.",
+            "Run NATS as a cluster of three servers, and run `nats stream edit STREAM --replicas 3` for each stream \
+             that begins with {}-.",
             self.name
         );
         let streams = streams.iter().map(|(name, n_replicas)| (name.as_str(), *n_replicas));
@@ -144,7 +144,7 @@ impl NatsBroker {
         if connection.context.client().connection_state() == State::Connected {
             Ok(connection)
         } else {
-            Err(unreachable("no server of NATS is connected"))
+            Err(unreachable("no NATS server is connected"))
         }
     }
 

@@ -116,7 +116,7 @@ fn creation_error(config: &Config, bridge: &Bridge, error: &CreateStreamError) -
     {
         reason += match bridge.dead_letters_of {
             Some(_) => "; start the missing servers, or create the stream yourself",
-            None => "; start the missing servers, or lower the setting replicas",
+            None => "; start the missing servers, or lower the replicas setting",
         };
     }
     BrokerError::Unreachable(reason)

@@ -120,7 +120,7 @@ impl Tail {
             let message = tokio::select! {
                 biased;
                 message = self.subscriber.next() => message,
-                () = &mut self.silence => return Err(unreachable("the server of the consumer is silent")),
+                () = &mut self.silence => return Err(unreachable("the consumer's server is silent")),
             };
             let message = message.ok_or_else(|| unreachable("the subscription has ended"))?;
             self.expect_heartbeat();

@@ -190,7 +190,7 @@ async fn find_topic(
     let reason = match created {
         Ok(topic) => return Ok(Ok(topic)),
         Err(CommandError::Refused(Refused::QuotaExceeded(exceeded))) => format!(
-            "the outbox has used up its quota of {} {}, and creates no further topic",
+            "the outbox has used up its quota of {} {}, and cannot create more topics",
             exceeded.limit, exceeded.quota
         ),
         Err(CommandError::Refused(
@@ -198,7 +198,7 @@ async fn find_topic(
             | Refused::DiskQuotaUsedUp { .. }
             | Refused::FullInCell { .. }),
         )) => {
-            format!("the outbox creates no further topic: {refused}")
+            format!("the outbox cannot create more topics: {refused}")
         }
         Err(error) => return Err(error),
     };

@@ -293,7 +293,8 @@ impl<'a> Relay<'a> {
         let warning = (!topics.is_empty()).then(|| {
             let named: Vec<_> = topics.iter().copied().take(NAMED_TOPICS_MAX).collect();
             format!(
-                "Rows wait in the database until these topics have capacity: {}{}. The rows of other topics go on.",
+                "Rows wait in the database until these topics have capacity: {}{}. Rows for other topics are still \
+                 published.",
                 named.join(", "),
                 if topics.len() > named.len() { ", and others" } else { "" }
             )
@@ -319,7 +320,7 @@ impl<'a> Relay<'a> {
     /// old backup. A report in the topic for refused rows outlasts the problem.
     async fn skip_deleted(&mut self, deleted_through: u64) -> Result<(), Failure> {
         let loss = format!(
-            "This cluster lacks rows that the outbox has published and deleted already, up to {}. It is new, or was \
+            "This cluster lacks rows that the outbox has already published and deleted, up to {}. It is new, or was \
              restored from a backup that is older than the retention of [{}].",
             time_text(deleted_through / 1_000),
             self.outbox.source,

@@ -76,7 +76,7 @@ async fn sweep(outbox: &Outbox, node: &NodeHandle, through: LogIndex) -> Result<
     let forgotten = forgotten.await.map_err(CommandError::from)?;
     if let Some(reached) = erased_through.filter(|&reached| reached < forgotten) {
         let warning = format!(
-            "The cluster has forgotten the erasures with the ids {} to {} before their rows were deleted from the \
+            "The cluster forgot the erasures with IDs {} to {} before their rows were deleted from the \
              database. Repeat these erasures. Afterwards, pause and resume the outbox.",
             reached.next().get(),
             forgotten.get()

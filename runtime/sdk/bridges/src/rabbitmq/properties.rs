@@ -163,9 +163,7 @@ pub(super) fn properties_of(message: &Message, frame_max: u32) -> Result<BasicPr
             let typed = types.get(name).and_then(|kind| values::from_text(value, kind));
             let name = RENAMED.iter().find(|(own, _)| own == name).map_or(&**name, |it| it.1);
             let name = short(name).ok_or_else(|| {
-                format!(
-                    "the name of the header {name:.40}… exceeds 255 bytes or has a null character"
-                )
+                format!("the header name {name:.40}… exceeds 255 bytes or has a null character")
             })?;
             table.insert(
                 name,

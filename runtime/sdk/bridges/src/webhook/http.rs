@@ -168,7 +168,7 @@ fn headers(config: &WebhookConfig) -> Result<HeaderMap, String> {
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     for (key, value) in &config.headers {
         let wrong = |why: &str| format!("headers.{key}: {why}");
-        let name: HeaderName = key.parse().map_err(|_| wrong("it is not the name of a header"))?;
+        let name: HeaderName = key.parse().map_err(|_| wrong("it is not a valid header name"))?;
         if OWN_HEADERS.contains(&name.as_str()) {
             return Err(wrong("tidings sets this header itself"));
         }
@@ -205,7 +205,8 @@ fn tls(config: &WebhookConfig, url: &Url, pem: Option<&[u8]>) -> Result<ClientCo
     roots.add_parsable_certificates(authorities);
     if roots.is_empty() && url.scheme() == "https" {
         return Err(
-            "ca_file: no certificate authority was found; name a PEM file that has one".to_owned()
+            "ca_file: no certificate authority was found; specify a PEM file that contains one"
+                .to_owned(),
         );
     }
     Ok(ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))

@@ -50,7 +50,8 @@ fn parse(text: &str) -> Result<Vec<Key>, String> {
     let Some(keys) = secrets.map(key_of).collect::<Option<Vec<_>>>() else {
         let (min, max) = KEY_BYTES.into_inner();
         return Err(format!(
-            "a secret is {PREFIX} and then {min} to {max} bytes in base64; `tidings bridge webhook-secret` makes one"
+            "a secret is {PREFIX} and then {min} to {max} bytes in base64; `tidings bridge webhook-secret` \
+             generates one"
         ));
     };
     match keys.len() {

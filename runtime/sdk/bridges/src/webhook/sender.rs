@@ -223,7 +223,7 @@ impl<R: Receiver> Sender<R> {
 fn describe(status: StatusCode) -> String {
     let consequence = match status {
         StatusCode::GONE => ", which pauses the webhook",
-        _ if status.is_redirection() => ", and webhooks follow no redirects",
+        _ if status.is_redirection() => ", and webhooks do not follow redirects",
         _ => "",
     };
     format!("the receiver answers {status}{consequence}")

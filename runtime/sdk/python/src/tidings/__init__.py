@@ -1,4 +1,4 @@
-"""Event-driven services with order per key, retries, keyed state, timers, asks and workflows.
+"""Event-driven services with per-key ordering, retries, keyed state, timers, asks and workflows.
 
 Example:
     class SignedUp(tidings.Event, topic="users", type="user.signed_up.v1", key="user_id"):

@@ -205,7 +205,7 @@ class AsyncSocket(asyncio.BufferedProtocol):
                 request.due = now + min(now - request.due, _transport.PATIENCE)
                 request.has_had_grace = True
                 continue
-            error = NotSent("no socket has opened in time") if id in self._unsent else TimeoutError
+            error = NotSent("timed out opening a socket") if id in self._unsent else TimeoutError
             request.response.set_exception(error)
             # After complete silence, the connection may be dead without anybody knowing it.
             if self._heard_at <= max(request.began, self._opened_at):

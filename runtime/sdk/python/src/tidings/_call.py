@@ -56,7 +56,7 @@ _RETRY_DELAY_MS_MAX = 24 * 3600 * 1000
 _QUICK = 0.0005
 # The seconds for which the event loop waits for such a handler, whose thread must wake up first.
 _QUICK_WAIT = 0.002
-_FORGOTTEN_TICKET = "the handler has taken a ticket, but its caller would get no reply"
+_FORGOTTEN_TICKET = "the handler took a ticket, but its caller would get no reply"
 
 # These outcomes use an attempt, and those end the event at once.
 _COUNTED = ("retry", "timeout")

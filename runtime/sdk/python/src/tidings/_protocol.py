@@ -64,8 +64,8 @@ def check_size(body: bytes) -> None:
     """A node would close the connection in the middle of the body, which looks like an outage."""
     if len(body) > _BODY_BYTES_MAX:
         raise Refused(
-            f"the request has {len(body)} bytes; "
-            f"the events of one call may take {EVENTS_BYTES_MAX} bytes",
+            f"the request is {len(body)} bytes; "
+            f"the events of one call are limited to {EVENTS_BYTES_MAX} bytes",
             413,
             "T0205",
         )

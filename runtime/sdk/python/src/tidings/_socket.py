@@ -112,8 +112,8 @@ class SocketProtocol:
         fields.id = id
         head = _encode(fields)
         if len(head) >= _HEAD_BYTES_MAX:
-            sizes = f"{len(head)} bytes, but may take {_HEAD_BYTES_MAX}"
-            raise Refused(f"the path and the headers of the request have {sizes}", 431)
+            sizes = f"{len(head)} bytes; the limit is {_HEAD_BYTES_MAX}"
+            raise Refused(f"the request's path and headers are {sizes}", 431)
         check_size(body)
         return id, b"\n".join((head, body))
 
@@ -153,8 +153,8 @@ class SocketProtocol:
                 self._end(ConnectionError(f"the socket was closed: {self._websocket.close_rcvd}"))
         if fault := self._websocket.parser_exc or self._websocket.handshake_exc:
             if data and self._websocket.handshake_exc:
-                self._end(NoSocket(f"the upgrade to a WebSocket has failed: {fault}"))
-            self._end(ConnectionError(f"the socket has broken: {fault}"))
+                self._end(NoSocket(f"the WebSocket upgrade failed: {fault}"))
+            self._end(ConnectionError(f"the socket broke: {fault}"))
         return responses
 
     def _check_upgrade(self, response: Response) -> None:
@@ -164,7 +164,7 @@ class SocketProtocol:
         elif status in _GENERAL_REFUSALS and is_problem(content):
             self._end(UpgradeRefused(RawResponse(status, content)))
         else:
-            reason = f"the upgrade to a WebSocket was answered with status {status}"
+            reason = f"the WebSocket upgrade returned status {status}"
             self._end(NoSocket(reason, may_be_outage=status >= 500))
 
     def _read_message(self, responses: dict[int, RawResponse]) -> None:

@@ -554,7 +554,7 @@ def check_name(name: str, subject: str) -> None:
     except (AttributeError, UnicodeError):
         is_valid = False
     if not is_valid:
-        raise Unstorable(f"the name of {subject} must be a text of 1 to {_NAME_BYTES_MAX} bytes")
+        raise Unstorable(f"the name of {subject} must be a string of 1 to {_NAME_BYTES_MAX} bytes")
 
 
 def failure_of(record: Step) -> StepFailed:
@@ -576,7 +576,7 @@ def _spec_of(
     try:
         adapter = result_type(call, returns)
     except Exception as error:
-        reason = f"the step {name!r} needs `returns=` with a type that Pydantic knows"
+        reason = f"the step {name!r} needs `returns=` with a type that Pydantic supports"
         raise Unstorable(reason) from error
     try:
         hash = None if input is ... else input_hash(input)

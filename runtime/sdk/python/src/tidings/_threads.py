@@ -22,8 +22,8 @@ def require_real_threads() -> None:
     monkey = sys.modules.get("gevent.monkey")
     if monkey and monkey.is_module_patched("threading"):
         raise ServiceError(
-            "gevent has replaced the threads of this process, so a service could not send its "
-            "heartbeats; run services in a process of their own, and use tidings.Client here"
+            "gevent has patched this process's threads, so a service could not send its "
+            "heartbeats; run services in a separate process, and use tidings.Client here"
         )
 
 
@@ -54,7 +54,7 @@ class Job:
 def _portable(error: BaseException) -> BaseException:
     """Other exceptions have a meaning of their own for a future or a coroutine."""
     if isinstance(error, StopIteration):
-        return RuntimeError("the handler has raised StopIteration")
+        return RuntimeError("the handler raised StopIteration")
     return error if isinstance(error, Exception | Suspended) else aborted(error)
 
 
@@ -90,7 +90,9 @@ class HandlerThreads:
 
     def _start_thread(self) -> None:
         if self._n_threads == self._n_threads_max:
-            raise ServiceError(f"handlers that do not return hold all {self._n_threads} threads")
+            raise ServiceError(
+                f"all {self._n_threads} threads are held by handlers that have not returned"
+            )
         threading.Thread(target=self._work, name=f"tidings-{self._service}", daemon=True).start()
         self._n_threads += 1
 

@@ -131,7 +131,7 @@ class Transport(ABC):
         is_outcome_unknown = unknown_since is not None
         effect = "may have been carried out" if is_outcome_unknown else "was not carried out"
         error = TooManyRequests if status == 429 else Unavailable
-        raise error(f"the request has timed out, and {effect}: {reason}", is_outcome_unknown)
+        raise error(f"the request timed out, and {effect}: {reason}", is_outcome_unknown)
 
     async def request_once(
         self, node: str, request: RawRequest, expected: type[Body], limit: float
@@ -196,7 +196,7 @@ def http_headers(access: Access, request: RawRequest) -> dict[str, str]:
 
 
 def no_slot() -> Unavailable:
-    return Unavailable("nothing was sent, because earlier requests still wait", False)
+    return Unavailable("nothing was sent, because earlier requests are still waiting", False)
 
 
 @lru_cache(maxsize=256)
@@ -218,7 +218,7 @@ def _problem(status: int, content: bytes | bytearray) -> Problem:
         return msgspec.json.decode(content, type=Problem)
     except ValueError:
         retry = "unknown" if status >= 500 or status in (408, 429) else "never"
-        return Problem("", f"a proxy or another server has answered with status {status}", retry)
+        return Problem("", f"a proxy or another server responded with status {status}", retry)
 
 
 def _refusal(status: int, problem: Problem) -> Refused:

@@ -154,7 +154,7 @@ def _check_writable(value: object, path: str, depth: int = 0) -> None:
     elif isinstance(value, dict):
         children = value.items()
         if len(from_json(_dump_leaf(dict.fromkeys(value), path))) < len(value):
-            raise ValueError(f"{path}: two of its keys would become the same text")
+            raise ValueError(f"{path}: two of its keys would become the same string")
     elif isinstance(value, list | tuple | set | frozenset | deque):
         children = enumerate(value)
     else:

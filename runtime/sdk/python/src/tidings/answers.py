@@ -1,4 +1,4 @@
-"""The answers to an ask, which the asking key gets as one event."""
+"""An ask's answers, which the asking key receives as one event."""
 
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -30,22 +30,22 @@ AnswerOutcome: TypeAlias = Literal[
 class Answer(Generic[_Request]):
     """One request of an ask, with its outcome.
 
-    A test makes one with `Answer(request, reply)` or `Answer(request, outcome="timeout")`.
+    In a test, create one with `Answer(request, reply)` or `Answer(request, outcome="timeout")`.
 
     Attributes:
-        outcome: One of these words:
-            `replied`: The handler has replied.
-            `no_reply`: The service has settled the request without a reply.
-            `dead_letter`: The request has become a dead letter.
-            `failed`: The request's workflow run failed, or did not take the request.
-            `timeout`: The ask has ended first. The answer follows in a late event.
-            `expired`: The handler has taken a ticket, which nobody has answered in time.
-            `unavailable`: The answer is unknown, for example because the service has unsubscribed.
-            `undecodable`: The handler has replied, but not with the type of the request's reply.
-            `cancelled`: The request was cancelled before its handler had finished.
-        error: The text of a dead letter or a failure, or the fault of an undecodable reply.
+        outcome: One of the following:
+            `replied`: The handler replied.
+            `no_reply`: The service settled the request without a reply.
+            `dead_letter`: The request was dead-lettered.
+            `failed`: The request's workflow run failed, or did not accept the request.
+            `timeout`: The ask timed out first. The answer follows in a late event.
+            `expired`: The handler took a ticket, but nobody answered it in time.
+            `unavailable`: The answer is unknown, for example because the service unsubscribed.
+            `undecodable`: The handler replied, but not with the request's reply type.
+            `cancelled`: The request was cancelled before its handler finished.
+        error: The dead letter's or failure's message, or why the reply could not be decoded.
         service: The service that was asked.
-        index: The place of the request in its ask, from 0.
+        index: The request's zero-based index in its ask.
     """
 
     request: _Request
@@ -74,26 +74,26 @@ class Answer(Generic[_Request]):
 
     @property
     def reply(self: "Answer[Request[Reply]]") -> Reply | None:
-        """The reply, with the type that its request declares. It is `None` for other outcomes."""
+        """The reply, typed as its request declares, or `None` for any other outcome."""
         reply: Reply | None = self._reply
         return reply
 
 
 class Answers(Sequence[Answer[_Request]]):
-    """The answers to an ask, in the order of its requests. A handler takes them like an event.
+    """The answers to an ask, in request order. A handler receives them like an event.
 
     Example:
         @orders.on
         async def reserved(answers: tidings.Answers[Reserve], cx: tidings.Cx[Order]) -> None:
             cx.state.skus = [answer.request.sku for answer in answers if answer.reply]
 
-    For several types, write `Answers[BookFlight | BookHotel]`. Each type belongs to one handler of
-    a service. The library reads all answers before the call; `AnswerPages` reads them page by page.
-    A request whose key was erased is left out.
+    For several types, write `Answers[BookFlight | BookHotel]`. Each type can have only one handler
+    per service. The library reads all answers before the call; `AnswerPages` reads them page by
+    page. A request whose key was erased is omitted.
 
     Attributes:
-        is_late: The ask has timed out earlier, and these answers have arrived since. Each of them
-            comes once, so that the handler can undo its effect.
+        is_late: The ask already timed out, and these answers arrived afterward. Each is delivered
+            once, so the handler can undo its effect.
     """
 
     def __init__(
@@ -128,7 +128,7 @@ class Answers(Sequence[Answer[_Request]]):
 
     @property
     def have_all_replied(self) -> bool:
-        """Whether each request has got a reply in time; false for late or erased answers."""
+        """Whether every request got a reply in time; false for late or erased answers."""
         if self.is_late or self._has_erased:
             return False
         return all(answer.outcome == "replied" for answer in self)
@@ -139,7 +139,7 @@ class Answers(Sequence[Answer[_Request]]):
         return cast("list[Answer[_Chosen]]", chosen)
 
     def context(self, context_type: type[_Context]) -> _Context:
-        """The `context` of the ask. Raises a `Fatal` if it does not fit the type."""
+        """Returns the ask's `context`. Raises `Fatal` if it does not match the type."""
         try:
             context: _Context = adapter_of(context_type).validate_json(self._context)
         except ValueError as error:
@@ -164,8 +164,9 @@ class AnswerPages(Generic[_Request]):
             async for answers in pages:
                 cx.state += sum(answer.reply or 0 for answer in answers)
 
-    A `def` handler writes `for answers in pages`. If a page cannot be read, the event comes again
-    and uses no attempt, even if the handler catches the error. A test passes its only page.
+    A `def` handler writes `for answers in pages`. If a page cannot be read, the event is
+    redelivered without using an attempt, even if the handler catches the error. A test passes its
+    only page.
 
     Attributes:
         is_late: As in `Answers`.
@@ -190,5 +191,5 @@ class AnswerPages(Generic[_Request]):
             yield page.answers
 
     def context(self, context_type: type[_Context]) -> _Context:
-        """The `context` of the ask; see `Answers.context`."""
+        """Returns the ask's `context`; see `Answers.context`."""
         return self._first.answers.context(context_type)

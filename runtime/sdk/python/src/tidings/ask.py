@@ -1,4 +1,4 @@
-"""An ask is the requests of one handler call whose answers return to its key as one event."""
+"""An ask is a set of requests from one handler call, whose answers return as one event."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any, Protocol, Self, TypeAlias
@@ -25,12 +25,13 @@ class Asker(Protocol):
 
 
 class Ask:
-    """The result of `Cx.ask` and `Cx.ask_all`, which takes further requests until the call ends.
+    """The result of `Cx.ask` and `Cx.ask_all`. You can add requests until the handler returns.
 
     Example:
         cx.ask("flights", flight, timeout=60).add("hotels", hotel).add_all("cars", cars)
 
-    One handler must take the answers to all of them: `Answers[BookFlight | BookHotel | BookCar]`.
+    A single handler must accept the answers to all of them:
+    `Answers[BookFlight | BookHotel | BookCar]`.
     """
 
     __slots__ = ("_cx", "_headers", "_new", "_types")
@@ -44,11 +45,11 @@ class Ask:
         self._headers = headers
 
     def add(self, service: str | ServiceRef, request: Request[Any]) -> Self:
-        """Asks a service one more request."""
+        """Adds a request to the ask."""
         return self.add_all(service, [request])
 
     def add_all(self, service: str | ServiceRef, requests: Iterable[Request[Any]]) -> Self:
-        """Asks a service further requests."""
+        """Adds several requests to the ask."""
         name, requests = name_of_service(service), list(requests)
         headers = {**_tracing.headers_of_span(), **self._headers}
         encoded = [self._encode(name, request, headers) for request in requests]
@@ -67,7 +68,7 @@ class Ask:
             raise Unstorable(f"the request {type(request).__name__} cannot be encoded") from error
         if self._types is not None and new.type not in self._types:
             raise Unstorable(
-                f"the handler of the answers to {min(self._types)} takes no answers to {new.type}; "
+                f"the answer handler for {min(self._types)} does not accept answers to {new.type}; "
                 "name all requests of an ask in its annotation, as in Answers[A | B]"
             )
         return encoded
@@ -94,7 +95,7 @@ def types_of_handler(
         # Looking at the first request would hide this mistake until a list is empty.
         raise Unstorable(
             f"{service} has several handlers of Answers, so ask_all needs `request_type=`, "
-            "which chooses the handler also for an empty list"
+            "which selects the handler even for an empty list"
         )
     return handlers.pop()
 

@@ -39,8 +39,8 @@ class Client:
         client = tidings.Client()
         client.publish(OrderPaid(order_id="7", cents=1200))
 
-    Each call runs in the thread of its caller, without an event loop. Threads and the greenlets of
-    gevent can share one client, and it keeps working in a forked process.
+    Each call runs in the caller's thread, without an event loop. Threads and gevent greenlets can
+    share one client, and it keeps working after a fork.
     """
 
     def __init__(self, *, timeout: Duration = 15, **settings: Unpack[Settings]) -> None:
@@ -56,7 +56,7 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Closes the connections. The end of the program also does that."""
+        """Closes the connections. They also close when the program exits."""
         _close(self._clients)
 
     @overload
@@ -98,7 +98,7 @@ class Client:
         ids: Sequence[str] | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> list[Published]:
-        """Publishes all events or none; see `AsyncClient.publish_all`."""
+        """Publishes events atomically; see `AsyncClient.publish_all`."""
         return self._call(lambda client: client.publish_all(events, ids=ids, headers=headers))
 
     @overload
@@ -131,7 +131,7 @@ class Client:
         headers: Mapping[str, str] | None = None,
         within: Any = ...,
     ) -> Scheduled | str:
-        """Stores an event that is published later; see `AsyncClient.schedule`."""
+        """Schedules an event to be published later; see `AsyncClient.schedule`."""
         if within is not ...:
             return self._write(Publication(event, id, headers, when), type(event), within)
         return self._call(lambda client: client.schedule(event, when, id=id, headers=headers))
@@ -255,7 +255,7 @@ class Client:
     def workflow_run(
         self, service: str | ServiceRef, start_type: type[Event], key: Key, id: str
     ) -> BlockingRunHandle[Any]:
-        """A handle to a run that was started earlier. It sends no request."""
+        """Returns a handle to an existing run, without sending a request."""
         return BlockingRunHandle(
             self, RunRef(name_of_service(service), start_type, text_of_key(key), id)
         )
@@ -272,7 +272,7 @@ class Client:
     def state(self, service: str, key: Key, *, after: Published | None = None) -> Any: ...
 
     def state(self, service: str | ServiceRef, key: Key, *, after: Published | None = None) -> Any:
-        """The committed state of a key; see `AsyncClient.state`."""
+        """Returns a key's committed state; see `AsyncClient.state`."""
         return self._call(lambda client: client.state(service, key, after=after))
 
     @overload
@@ -288,7 +288,7 @@ class Client:
     def states(
         self, service: str | ServiceRef, prefix: Key = "", *, limit: int | None = None
     ) -> Iterator[tuple[str, Any]]:
-        """The keys that start with `prefix`, each with its state; see `AsyncClient.states`."""
+        """Yields the keys that start with `prefix` and their states; see `AsyncClient.states`."""
         listing = _Listing(self._of_process(), service, prefix, limit)
         while (page := complete(listing.read_page())) is not None:
             yield from page
@@ -324,7 +324,7 @@ class Client:
         map: Map[Name, Value],
         **selection: Unpack[Range[Name]],
     ) -> StateWithEntries[Name, Value, Any]:
-        """The state and a page of entries at one moment; see `AsyncClient.state_with_entries`."""
+        """Reads state and a page of entries atomically; see `AsyncClient.state_with_entries`."""
         return self._call(lambda client: client.state_with_entries(service, key, map, **selection))
 
     def _call(self, method: Callable[[AsyncClient], Coroutine[Any, Any, _Result]]) -> _Result:

@@ -1,4 +1,4 @@
-"""The result of a cancellation, and the requests for one."""
+"""Cancellation requests and their results."""
 
 from dataclasses import dataclass
 from typing import Literal, Protocol
@@ -9,19 +9,19 @@ from .key import Key, text_of_key
 
 @dataclass(frozen=True, slots=True)
 class Cancelled:
-    """The result of a cancellation. It is true if its outcome is `cancelled` or `cancelling`.
+    """The result of a cancellation. Truthy if the outcome is `cancelled` or `cancelling`.
 
     Attributes:
-        outcome: `too_late` if there was nothing to cancel, because the events were settled.
+        outcome: `too_late` if there was nothing to cancel, because the events were already settled.
             `outbox_behind` if nothing was cancelled and the event may still be in an outbox.
             `cancelling` if an event has recorded steps, and stays unsettled while its handler
             compensates. If that handler succeeds instead, its result is committed.
         count: The number of cancelled events.
         was_running: A handler was running, and is being interrupted. It may have had effects.
-        refused: The number of the key's events and of open ask requests that go on, because they
-            are not `cancellable`.
+        refused: How many of the key's events and open ask requests continue because they are not
+            `cancellable`.
         is_outbox_behind: An outbox is paused, failing or behind, so matching rows in it were not
-            cancelled. Repeat the cancellation once it has caught up.
+            cancelled. Retry the cancellation once it has caught up.
         in_other_cells: How many of the `refused` requests were sent to other cells. Cancel those by
             their own keys.
         may_continue: The number of cancelling events and requests that already have a failed step.
@@ -58,7 +58,7 @@ def of_event(event: EventRef | str, topic: str | None, force: bool = False) -> C
     if not isinstance(event, str):
         return Cancellation(event.topic, offset=event.offset, force=force)
     if not topic:
-        raise ValueError(f"an id is unique only within its topic, so {event!r} needs `topic=`")
+        raise ValueError(f"an ID is unique only within its topic, so {event!r} needs `topic=`")
     return Cancellation(topic, id=event, force=force)
 
 

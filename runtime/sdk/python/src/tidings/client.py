@@ -1,4 +1,4 @@
-"""The client for `asyncio`, which publishes events, asks for replies and reads what keys have."""
+"""The `asyncio` client, which publishes events, asks for replies and reads keyed state."""
 
 import json
 import sys
@@ -71,7 +71,7 @@ class Published:
 
 @dataclass(frozen=True, slots=True)
 class Scheduled:
-    """A stored event that is published at `deliver_at`."""
+    """A scheduled event, which will be published at `deliver_at`."""
 
     id: str
     topic: str
@@ -102,16 +102,16 @@ def name_of_service(service: str | ServiceRef) -> str:
 
 
 class AsyncClient:
-    """Publishes events, asks for replies, and reads states and entries.
+    """Publishes events, asks for replies, and reads state and map entries.
 
     Example:
         async with tidings.AsyncClient() as client:
             await client.publish(OrderPaid(order_id="7", cents=1200))
 
-    A failed request is repeated at the next node until `timeout` has passed, and then raises
-    `Unavailable`. Each event gets an id first, so it is stored once: the repeats also end if the
-    cluster may have forgotten that id. A request that can never succeed raises `Refused`. The other
-    arguments are the `Settings`.
+    A failed request is retried on the next node until `timeout` expires, and then raises
+    `Unavailable`. Each event is assigned an ID up front, so retries are deduplicated; they stop
+    early if the cluster may have forgotten that ID. A request that can never succeed raises
+    `Refused`. See `Settings` for the other arguments.
 
     Each event loop that uses the client gets its own connections, which close when that loop ends.
     """
@@ -168,14 +168,15 @@ class AsyncClient:
     ) -> Published | str:
         """Publishes an event of at most 1 MiB, and waits until a majority has it on disk.
 
-        A missing topic is created. For ten minutes, the topic stores each `id` only once. Raises
-        `ValueError` with the name of the field if JSON would change a value.
+        The topic is created if it does not exist. Events with the same `id` are deduplicated for
+        ten minutes. Raises `ValueError`, naming the field, if a value does not round-trip through
+        JSON.
 
-        `within` takes a session or a connection of SQLAlchemy, psycopg or Django. The event then
-        goes into the outbox, also while no node answers, and is published if that transaction
-        commits. The result is its id. Raises `TransactionError` if there is no transaction or no
-        outbox, and `ValueError` if the event exceeds a limit. The relay leaves out an event that
-        repeats the id and the content of a recent event.
+        `within` takes a SQLAlchemy, psycopg or Django session or connection. The event is then
+        written to the outbox, even if no node is reachable, and is published if that transaction
+        commits. In that case, the method returns the event ID. Raises `TransactionError` if there
+        is no transaction or no outbox, and `ValueError` if the event exceeds a limit. The relay
+        drops an event with the same ID and content as a recent one.
         """
         if within is not ...:
             return await self._write(Publication(event, id, headers), type(event), within)
@@ -193,7 +194,7 @@ class AsyncClient:
         ids: Sequence[str] | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> list[Published]:
-        """Publishes all events or none, in order. They have one topic, and 1 MiB together."""
+        """Publishes events atomically and in order. They must share a topic and fit in 1 MiB."""
         events = list(events)
         if not events:
             return []
@@ -201,7 +202,7 @@ class AsyncClient:
         new = [encode(event, id, headers) for event, id in zip(events, ids, strict=True)]
         topic, *others = sorted({event.topic for event in new})
         if others:
-            raise ValueError(f"the events must have one topic, but have {topic} and {others[0]}")
+            raise ValueError(f"the events must share one topic, but use {topic} and {others[0]}")
         deadline = time.monotonic() + self._timeout
         with await self._admit(events, self._requests, deadline):
             stored = await self._post(new, _wire.Positions, deadline)
@@ -243,10 +244,10 @@ class AsyncClient:
         headers: Mapping[str, str] | None = None,
         within: Any = ...,
     ) -> Scheduled | str:
-        """Stores an event that is published later: after a delay, or at a time with a zone.
+        """Schedules an event to be published after a delay, or at a timezone-aware time.
 
-        With `within`, the event is scheduled only if that transaction commits, and the result is
-        its id; see `publish`. A delay then counts from this call, on this machine's clock.
+        With `within`, the event is scheduled only if that transaction commits, and the method
+        returns its ID; see `publish`. A delay then counts from this call, on this machine's clock.
         """
         if within is not ...:
             return await self._write(Publication(event, id, headers, when), type(event), within)
@@ -269,11 +270,11 @@ class AsyncClient:
     async def cancel(self, id: str, *, topic: str | None = None) -> Cancelled:
         """Deletes a scheduled event, so that it is never published.
 
-        The outcome is `too_late` if no such event waits, for example because it was due. It is
-        `outbox_behind` if the event may still be in an outbox, where it cannot be cancelled.
-        With a credential, it finds only the events that this credential has scheduled, and those
-        that its services have emitted for later. If several topics have the id, it raises
-        `Refused` unless `topic` names one. After `Unavailable`, the event may be cancelled.
+        The outcome is `too_late` if no such event is pending, for example because it was already
+        due. It is `outbox_behind` if the event may still be in an outbox, where it cannot be
+        cancelled. A credential can cancel only the events that it scheduled, or that its services
+        emitted with a delay. If the ID exists in several topics, this raises `Refused` unless you
+        pass `topic`. After `Unavailable`, the event may have been cancelled.
         """
         query = "?" + urlencode({"topic": topic}) if topic else ""
         path = f"/v1/scheduled/{quote(id, safe='')}{query}"
@@ -287,9 +288,7 @@ class AsyncClient:
                 if refused.code != _NOT_FOUND:
                     raise
                 if refused.follows_unknown_outcome:
-                    reason = (
-                        f"{id} no longer waits, but an unanswered attempt may have cancelled it"
-                    )
+                    reason = f"{id} is not pending, but an unanswered attempt may have cancelled it"
                     raise Unavailable(reason) from None
                 return Cancelled("too_late")
         return Cancelled(result.outcome, result.cancelled, is_outbox_behind=result.is_outbox_behind)
@@ -302,16 +301,16 @@ class AsyncClient:
         topic: str | None = None,
         force: bool = False,
     ) -> Cancelled:
-        """Settles an event for one service without its handler, which is interrupted if it runs.
+        """Cancels an event for one service, and interrupts its handler if it is running.
 
         Example:
             export = await client.publish(ExportRequested(user_id="7"))
             if await client.cancel_event(exports, export):
                 print("it will not finish")
 
-        `event` is the result of `publish`, or an id with its `topic`. Whichever commits first
-        counts, the ack or the cancellation. Raises `Refused` for an unknown event, and if the
-        handler is not `cancellable` and the caller is no operator of the service.
+        `event` is the result of `publish`, or an ID with its `topic`. The ack or the cancellation
+        wins, whichever commits first. Raises `Refused` if the event is unknown, or if the handler
+        is not `cancellable` and the caller is not an operator of the service.
 
         An event with recorded steps runs again so that its handler can compensate, and the outcome
         is `cancelling`. An operator can pass `force=True` to settle it without the compensation.
@@ -321,7 +320,7 @@ class AsyncClient:
     async def cancel_key(
         self, service: str | ServiceRef, key: Key, *, topic: str | None = None, force: bool = False
     ) -> Cancelled:
-        """Cancels all events of a key that are stored and not settled; see `cancel_event`."""
+        """Cancels all of a key's stored, unsettled events; see `cancel_event`."""
         return await self._cancel(service, cancellation.of_key(key, topic, force))
 
     async def _cancel(self, service: str | ServiceRef, request: _wire.Cancellation) -> Cancelled:
@@ -344,15 +343,15 @@ class AsyncClient:
     async def wait_for(
         self, service: str | ServiceRef, event: EventRef, *, timeout: Duration | None = None
     ) -> None:
-        """Waits until a service has handled or skipped an event, or has made it a dead letter.
+        """Waits until a service has handled, skipped or dead-lettered an event.
 
         Example:
             placed = await client.publish(OrderPlaced(order_id="7"))
             await client.wait_for("orders", placed, timeout=2)
 
-        Raises `Unavailable` after `timeout`, by default that of the client; the event is still
-        stored, and will be handled. Raises `Refused` if the service does not read the event, and
-        `AskedByHandler` in a handler. For a broadcast service, use `Service.wait_for`.
+        Raises `Unavailable` after `timeout`, which defaults to the client's; the event is still
+        stored, and will be handled. Raises `Refused` if the service does not subscribe to the
+        event, and `AskedByHandler` in a handler. For a broadcast service, use `Service.wait_for`.
         """
         await self._wait_for_service(partial(name_of_service, service), event, timeout)
 
@@ -388,15 +387,15 @@ class AsyncClient:
         headers: Mapping[str, str] | None = None,
         timeout: Duration | None = None,
     ) -> Reply:
-        """Publishes a request, and returns the reply of its handler in `service`, or to its ticket.
+        """Publishes a request and returns the reply from `service`, direct or through a ticket.
 
-        The request is published once, however long the wait takes. A repeat with the same `id`
-        gets the same reply, and is not handled again, until ten minutes after that reply. The
-        default `timeout` is the timeout of the client.
+        The request is published once, however long the wait takes. A retry with the same `id`
+        returns the same reply without running the handler again, for up to ten minutes after that
+        reply. `timeout` defaults to the client's.
 
         After an `AskError`, such as `AskTimeout`, `NoReply`, `RequestFailed` or `DeadLettered`, the
-        event is stored. `TooManyRequests` means that this caller has too many open requests. In a
-        handler it raises `AskedByHandler`, because waiting handlers could take all workers.
+        event is stored. `TooManyRequests` means that this caller has too many open requests. Inside
+        a handler, this raises `AskedByHandler`, because waiting handlers could tie up every worker.
         """
         id, name = id or new_id(), name_of_service(service)
         _refuse_in_handler(name)
@@ -419,10 +418,10 @@ class AsyncClient:
         offset: int,
         timeout: Duration | None = None,
     ) -> Reply:
-        """Waits for the reply to a stored request, and publishes nothing.
+        """Waits for the reply to a stored request, without publishing anything.
 
-        `id` and `offset` are the `event_id` and the `offset` of an `AskTimeout`, also from another
-        process with the same credential. The result and the errors are those of `ask`.
+        Pass an `AskTimeout`'s `event_id` and `offset` as `id` and `offset`. They may come from
+        another process with the same credential. Returns and raises the same as `ask`.
         """
         name = name_of_service(service)
         _refuse_in_handler(name)
@@ -448,10 +447,10 @@ class AsyncClient:
                 if answer.outcome != "pending" or time.monotonic() >= end:
                     return answer
         except Unavailable as error:
-            reason = "no node has sent its reply in time"
+            reason = "no node returned its reply in time"
             raise AskTimeout(request.id, request.offset, reason) from error
         except Refused as error:
-            reason = f"the wait for its reply was refused: {error}"
+            reason = f"the wait for its reply was rejected: {error}"
             raise AskError(request.id, request.offset, reason) from error
 
     @overload
@@ -521,7 +520,7 @@ class AsyncClient:
     def workflow_run(
         self, service: str | ServiceRef, start_type: type[Event], key: Key, id: str
     ) -> RunHandle[Any]:
-        """A handle to a run that was started earlier. It sends no request."""
+        """Returns a handle to an existing run, without sending a request."""
         return RunHandle(self, RunRef(name_of_service(service), start_type, text_of_key(key), id))
 
     async def _read_run(self, run: RunRef, timeout: Duration | None) -> _wire.RunResult:
@@ -559,11 +558,11 @@ class AsyncClient:
     async def state(
         self, service: str | ServiceRef, key: Key, *, after: Published | None = None
     ) -> Any:
-        """The committed state of a key, or `None` if it has none.
+        """Returns a key's committed state, or `None` if it has none.
 
-        For a service the state has its type, or `UnreadableState` is raised. For the name of a
-        service it is plain JSON. With `after`, the read waits until that event is settled. A key of
-        several fields can be given as a tuple.
+        Given a `Service`, this returns its state type or raises `UnreadableState`. Given a service
+        name, it returns plain JSON. With `after`, the read waits until that event is settled. You
+        can pass a composite key as a tuple.
         """
         stored = await self._read_state(name_of_service(service), text_of_key(key), after)
         return _decode_state(service, stored.version, stored.state)
@@ -581,14 +580,14 @@ class AsyncClient:
     def states(
         self, service: str | ServiceRef, prefix: Key = "", *, limit: int | None = None
     ) -> AsyncIterator[tuple[str, Any]]:
-        """The keys that start with `prefix` in their order, each with its state as for `state`.
+        """Yields the keys that start with `prefix` in order, each with its state; see `state`.
 
         Example:
             async for key, order in client.states(orders, prefix=("acme",)):
                 print(tidings.split_key(key), order)
 
-        A tuple names the first fields of the keys. A key that has only timers or entries has the
-        state `None`. The pages are read as they are needed, so they show different moments.
+        A tuple matches the leading fields of composite keys. A key that has only timers or entries
+        has the state `None`. Pages are fetched lazily, so the result is not a consistent snapshot.
         """
 
         async def iterate() -> AsyncIterator[tuple[str, Any]]:
@@ -627,9 +626,9 @@ class AsyncClient:
         map: Map[Name, Value],
         **selection: Unpack[Range[Name]],
     ) -> StateWithEntries[Name, Value, Any]:
-        """The state of a key and a range of its entries at one moment, so that they agree.
+        """Reads a key's state and a range of its entries as one consistent snapshot.
 
-        The entries are one page, which ends after 1,000 entries or about 256 KiB.
+        Returns one page, of up to 1,000 entries or about 256 KiB.
         """
         query = map._query(selection)
         limit = PAGE_ITEMS_MAX if query.limit is None else query.limit
@@ -799,7 +798,7 @@ def _path_of_events(topic: str) -> str:
 def _refuse_in_handler(service: str) -> None:
     if _tracing.handled.get():
         raise AskedByHandler(
-            f"a handler cannot ask {service}: two services that wait for each other would stop; "
+            f"a handler cannot ask {service}: two services waiting for each other would deadlock; "
             "use cx.ask, or emit an event"
         )
 
@@ -827,13 +826,13 @@ def _reply_of(
                 raise AskError(id, offset, reason) from error
             return reply
         case "pending":
-            raise AskTimeout(id, offset, f"{service} has not replied within {limit:g} s")
+            raise AskTimeout(id, offset, f"{service} did not reply within {limit:g} s")
         case "no_reply":
-            raise NoReply(id, offset, f"{service} has settled it without a reply")
+            raise NoReply(id, offset, f"{service} settled it without a reply")
         case "expired":
-            raise AskExpired(id, offset, f"nobody has answered the ticket of {service} in time")
+            raise AskExpired(id, offset, f"nobody answered the ticket from {service} in time")
         case "dead_letter":
-            raise DeadLettered(id, offset, f"it is a dead letter of {service}: {answer.error}")
+            raise DeadLettered(id, offset, f"it was dead-lettered by {service}: {answer.error}")
         case "failed":
             raise RequestFailed(id, offset, f"it failed in {service}: {answer.error}")
         case "cancelled":

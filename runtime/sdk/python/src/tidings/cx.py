@@ -113,7 +113,7 @@ class StepOptions(TypedDict, total=False):
         attempts: Raises `StepFailed` after this many failed calls. Crashes and timeouts count.
             Deploys, `Unavailable` and `RetryIn` do not.
         retry_for: Raises `StepFailed` if the step still fails this long after its first failure.
-        backoff: The first and the longest delay, `(1, 60)` by default. The delay doubles after each
+        backoff: The initial and maximum delay, `(1, 60)` by default. The delay doubles after each
             failure, and jitter shortens it by up to half. A step with none of these three options
             uses its handler's retry policy.
         timeout: Cancels a call after this time, as a failure with an unknown outcome. Python
@@ -131,8 +131,8 @@ class StepOptions(TypedDict, total=False):
 class Cx(Generic[State, Db]):
     """The context of one delivery. In a stateful service, annotate it as `Cx[YourState]`.
 
-    Emitted events, the state, entries, timers, asks and replies take effect if, and only if, the
-    handler returns. They are committed in one transaction with the ack.
+    Emitted events, state changes, map entries, timers, asks and replies take effect only if the
+    handler returns. They commit atomically with the ack.
 
     In a service with a database, annotate it with the type of `db`, as in `DbCx[AsyncSession]`.
     """
@@ -178,22 +178,22 @@ class Cx(Generic[State, Db]):
 
     @property
     def event_id(self) -> str:
-        """The id is the same at each attempt, so use it as the idempotency key of effects."""
+        """The event's ID. It is stable across attempts, so use it as an idempotency key."""
         return self._delivery.id
 
     @property
     def event_type(self) -> str:
-        """The type of the event, such as `user.signed_up.v1`."""
+        """The event type, such as `user.signed_up.v1`."""
         return self._delivery.type
 
     @property
     def topic(self) -> str:
-        """The topic of the event."""
+        """The event's topic."""
         return self._delivery.topic
 
     @property
     def key(self) -> str:
-        """The key of the event, which is empty if the event has no order."""
+        """The event's key, or an empty string if the event is unordered."""
         return self._delivery.key
 
     @property
@@ -203,15 +203,15 @@ class Cx(Generic[State, Db]):
 
     @property
     def attempt(self) -> int:
-        """The number of this call for the event, starting at 1."""
+        """The attempt number, starting at 1."""
         return self._delivery.attempt
 
     @property
     def fence(self) -> int:
-        """A token that grows whenever an instance joins or leaves the service, or a lease expires.
+        """A fencing token. It increases when an instance joins or leaves, or a lease expires.
 
-        If your database refuses writes with a lower token than it has seen for the key, a
-        process that has lost the event without knowing it changes nothing.
+        Have your database reject writes whose token is lower than the highest it has seen for the
+        key. A process that has unknowingly lost the event then cannot change anything.
         """
         return self._delivery.fence
 
@@ -222,21 +222,21 @@ class Cx(Generic[State, Db]):
 
     @property
     def headers(self) -> Sequence[tuple[str, str]]:
-        """The names and values of all headers of the event."""
+        """All of the event's headers, as names and values."""
         return self._delivery.headers
 
     def header(self, name: str) -> str | None:
-        """The first value of a header. The case of the name does not matter."""
+        """Returns a header's first value. The name is case-insensitive."""
         return next((value for other, value in self.headers if other.lower() == name.lower()), None)
 
     @property
     def service(self) -> str:
-        """The name of the service. For a broadcast service, it has a suffix for this instance."""
+        """The service name. A broadcast service's name has a per-instance suffix."""
         return self._scope.service
 
     @property
     def client(self) -> AsyncClient:
-        """A client, which publishes at once, whatever the result of this call is."""
+        """A client that publishes immediately, regardless of this call's outcome."""
         return self._clients()[0]
 
     @property
@@ -246,10 +246,10 @@ class Cx(Generic[State, Db]):
 
     @property
     def db(self) -> Db:
-        """The transaction of this call, which commits with the emitted events if the call returns.
+        """This call's transaction, which commits with the emitted events if the handler returns.
 
-        A handler that rolls it back, or catches an SQL error outside a savepoint, has failed. The
-        `commit` of a session only flushes, and the `commit` of a connection is an error.
+        The attempt fails if the handler rolls it back, or catches an SQL error outside a savepoint.
+        Calling `commit` only flushes a session, and is an error on a connection.
         """
         if self._scope.db is None:
             raise ServiceError("only the handlers of a Service with `database=` have cx.db")
@@ -273,12 +273,12 @@ class Cx(Generic[State, Db]):
             raise Interrupted(f"the call for {self.topic}@{self.offset} is over")
 
     def progress(self, done: float, total: float | None = None, message: str | None = None) -> None:
-        """Shows operators how far the call has come: `cx.progress(n, len(rows), "copying")`.
+        """Reports progress to operators: `cx.progress(n, len(rows), "copying")`.
 
-        It is cheap enough for each turn of a loop. The latest values travel with the next
-        heartbeat, and are not stored. The message is cut at 256 bytes.
+        It is cheap enough to call on every loop iteration. The latest values are sent with the next
+        heartbeat, and are not stored. The message is truncated to 256 bytes.
 
-        Raises `Interrupted` if the call is over, which ends a `def` handler that was cancelled.
+        Raises `Interrupted` if the call is over, which stops a cancelled `def` handler.
         """
         self.raise_if_cancelled()
         if message is not None:
@@ -342,14 +342,14 @@ class Cx(Generic[State, Db]):
         input: object = ...,
         **options: Unpack[StepOptions],
     ) -> Any:
-        """Runs a call and commits its result, which later attempts of the event get without a call.
+        """Runs a durable step: records the call's result, which later attempts replay.
 
         Example:
             charge = await cx.step("charge", lambda key: bank.charge(cents, key), returns=Charge)
 
-        A `def` handler writes the same without `await`. In an `async def`, give blocking code to
-        `asyncio.to_thread`. Steps can run concurrently, and can contain steps. To a type checker,
-        the result of a plain function is `Any`, so annotate its variable.
+        In a `def` handler, omit `await`. In an `async def`, pass blocking code to
+        `asyncio.to_thread`. Steps can run concurrently, and can be nested. To a type checker, the
+        result of a plain function is `Any`, so annotate its variable.
 
         A step returns its recorded result or raises its recorded `StepFailed`. A failure is final
         when the call raises `Fatal` or exhausts the step's retry policy:
@@ -364,8 +364,8 @@ class Cx(Generic[State, Db]):
         `Suspended`), and the next attempt replays the finished steps and repeats the call. Acquire
         resources such as locks inside the step, because `finally` and `with` run in every attempt.
 
-        A finished step renews its event's attempts. The handler's timeout covers all steps of one
-        attempt. Batches and reactions to dead letters have no steps.
+        A finished step resets its event's attempts. The handler's timeout covers all steps of one
+        attempt. Batch handlers and dead-letter reactions cannot run steps.
 
         Only the result is replayed. So a call can read the state and maps, but cannot change them,
         set timers, emit, ask, reply, or use the inbox transaction. Breaking this rule dead-letters
@@ -373,15 +373,17 @@ class Cx(Generic[State, Db]):
         1,000 steps, and a result that does not round-trip through JSON.
 
         Args:
-            name: Finds the result, so a deploy can add, remove and reorder steps. It has 1 to 128
-                bytes, and is unique within the event, such as `f"page-{n}"` in a loop.
-            call: Gets an idempotency key, which is the same at each attempt. Pass it on, because a
+            name: Identifies the recorded result, so a deploy can add, remove and reorder steps. It
+                must be 1 to 128 bytes long and unique within the event, such as `f"page-{n}"` in a
+                loop.
+            call: Receives an idempotency key that is stable across attempts. Pass it on, because a
                 crash before the commit repeats the call.
-            returns: The type of the result, which can be any type that Pydantic knows. The default
-                is the annotation of `call`, or else plain JSON, as for a lambda. A model, tuple,
-                `Decimal` or date needs its type. A result can have 1 MiB of JSON.
-            input: What the result depends on. Its hash is recorded, so that a later attempt with
-                another input never gets this result.
+            returns: The result type, which can be any type that Pydantic supports. Defaults to the
+                return annotation of `call`, or to plain JSON if there is none, as with a lambda. A
+                model, tuple, `Decimal` or date needs an explicit type. A result is limited to 1 MiB
+                of JSON.
+            input: What the result depends on. Its hash is recorded, so that a later attempt with a
+                different input never gets this result.
             options: `attempts`, `retry_for`, `backoff` and `timeout`; see `StepOptions`.
         """
         self.raise_if_cancelled()
@@ -390,16 +392,16 @@ class Cx(Generic[State, Db]):
     async def cancel_event(
         self, service: str | ServiceRef, event: EventRef | str, *, topic: str | None = None
     ) -> Cancelled:
-        """Cancels an event at once, whatever the result of this call is.
+        """Cancels an event immediately, regardless of this call's outcome.
 
-        The handled event itself is spared. See `AsyncClient.cancel_event`.
+        The current event is never cancelled. See `AsyncClient.cancel_event`.
         """
         return await self._cancel(service, self._sparing(cancellation.of_event(event, topic)))
 
     async def cancel_key(
         self, service: str | ServiceRef, key: Key, *, topic: str | None = None
     ) -> Cancelled:
-        """Cancels the unsettled events of a key at once, except for the handled event."""
+        """Cancels a key's unsettled events immediately, except for the current event."""
         request = cancellation.of_key(key, topic)
         await self._commit_handled_events(service, request)
         return await self._cancel(service, self._sparing(request))
@@ -407,19 +409,19 @@ class Cx(Generic[State, Db]):
     def blocking_cancel_event(
         self, service: str | ServiceRef, event: EventRef | str, *, topic: str | None = None
     ) -> Cancelled:
-        """The `cancel_event` for `def` handlers."""
+        """Like `cancel_event`, for `def` handlers."""
         return self._cancel_blocking(service, self._sparing(cancellation.of_event(event, topic)))
 
     def blocking_cancel_key(
         self, service: str | ServiceRef, key: Key, *, topic: str | None = None
     ) -> Cancelled:
-        """The `cancel_key` for `def` handlers."""
+        """Like `cancel_key`, for `def` handlers."""
         request = cancellation.of_key(key, topic)
         complete(self._commit_handled_events(service, request))
         return self._cancel_blocking(service, self._sparing(request))
 
     def now(self) -> datetime:
-        """The time on which the nodes agree. In a test, `advance` moves it."""
+        """Returns the cluster time. In a test, `advance` moves it forward."""
         return self._scope.now()
 
     def emit(
@@ -430,13 +432,13 @@ class Cx(Generic[State, Db]):
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> None:
-        """Publishes an event with the ack, or `delay` later. One call can emit 1 MiB.
+        """Publishes an event with the ack, or `delay` later. A call can emit up to 1 MiB.
 
-        The event inherits the trace, `correlationid` and the headers that the service
-        propagates. Its default id derives from the handled event.
+        The event inherits the trace, `correlationid` and the headers that the service propagates.
+        By default, its ID is derived from the current event.
 
-        If the events are too large, or JSON would change a value, the handled event becomes a dead
-        letter at once, or pauses its key as `on_max_attempts` says.
+        If the events are too large, or a value does not round-trip through JSON, the current event
+        is immediately dead-lettered or pauses its key, depending on `on_max_attempts`.
         """
         ack = self._writable_ack("emits an event")
         try:
@@ -469,7 +471,7 @@ class Cx(Generic[State, Db]):
     def ticket(
         self, request: Event, within: Duration, *, services: Iterable[str | ServiceRef] = ()
     ) -> Ticket[Any]:
-        """A ticket for the handled `request`. Return it, and the request stays open.
+        """Creates a ticket (a reply token) for `request`. Return it to keep the request open.
 
         Example:
             @carts.on
@@ -478,9 +480,9 @@ class Cx(Generic[State, Db]):
                 cx.emit(Placed(order_id=request.order_id, ticket=ticket))
                 return ticket
 
-        This service and up to 8 other `services` can answer it with `reply_to`. The request expires
-        `within` the time after it was published, and after 90 days at the latest. Each attempt gets
-        an equal ticket. If nobody has asked, or in a reaction, answers to the ticket do nothing.
+        This service and up to 8 other `services` can answer it with `reply_to`. `within` sets how
+        long after publication the request expires, up to 90 days. Every attempt gets the same
+        ticket. If nobody asked, or in a dead-letter reaction, answering the ticket has no effect.
         """
         self._writable_ack("takes a ticket")
         delivery, within_ms = self._delivery, millis(within)
@@ -492,14 +494,14 @@ class Cx(Generic[State, Db]):
         return typed_ticket(reply_type_of(type(request)), text)
 
     def reply_to(self, ticket: Ticket[_Reply], reply: _Reply) -> bool:
-        """Answers the request of a ticket with the ack. Only the first answer to it counts.
+        """Answers a ticket's request, atomically with the ack. Only the first answer counts.
 
-        Returns `False`, and sends nothing, if the ticket has expired. The other effects of the call
-        commit all the same.
+        Returns `False`, and sends nothing, if the ticket has expired. The call's other effects
+        still commit.
         """
         ack = self._writable_ack("replies to a ticket")
         if not isinstance(ticket, Ticket):
-            raise Unstorable(f"reply_to takes a tidings.Ticket, but not a {type(ticket).__name__}")
+            raise Unstorable(f"reply_to takes a tidings.Ticket, not a {type(ticket).__name__}")
         if (deadline := ticket.deadline) and deadline <= self.now():
             return False
         if ticket != VOID:
@@ -518,7 +520,7 @@ class Cx(Generic[State, Db]):
         context: object = None,
         headers: Mapping[str, str] | None = None,
     ) -> Ask:
-        """Emits a request, whose answer this key gets as an event; see `ask_all`."""
+        """Emits a request, whose answer this key receives as an event; see `ask_all`."""
         return self.ask_all(
             service,
             [request],
@@ -538,17 +540,17 @@ class Cx(Generic[State, Db]):
         context: object = None,
         headers: Mapping[str, str] | None = None,
     ) -> Ask:
-        """Emits requests, whose answers this key gets as one event. Nothing waits meanwhile.
+        """Scatter-gather: emits requests without waiting, and delivers the answers as one event.
 
         Example:
             cx.ask_all("stock", [Reserve(sku=sku) for sku in order.skus], timeout=300)
 
-        The service's handler of `Answers[Reserve]` is called when all answers are there, or after
-        `timeout`. Without requests that is at once, and nothing shows their type. So a service with
-        several handlers of answers always names the `request_type`.
+        The service's `Answers[Reserve]` handler runs for this key once all answers have arrived, or
+        after `timeout`. With an empty list, it runs immediately, and the request type cannot be
+        inferred. A service with several answer handlers must therefore always pass `request_type`.
 
-        `context` returns with the answers, and has at most 64 KiB of JSON. The requests count
-        towards the 1 MiB that a call can emit.
+        `context` is returned with the answers, and is limited to 64 KiB of JSON. The requests count
+        toward the 1 MiB that a call can emit.
         """
         ack, answered = self._stateful_ack("sends an ask"), self._scope.answered_types
         types = None if answered is None else types_of_handler(self.service, answered, request_type)
@@ -562,7 +564,7 @@ class Cx(Generic[State, Db]):
 
     @property
     def state(self) -> State:
-        """The state of the event's key, at most 256 KiB as JSON. Change it, or assign a new one."""
+        """This key's state, up to 256 KiB as JSON. Mutate it in place, or assign a new value."""
         self._check_stateful()
         if self._steps and (frame := self._steps.attempt.frame):
             copy: State = self._steps.guard.copy_of_state(frame, self._state)
@@ -579,17 +581,17 @@ class Cx(Generic[State, Db]):
         self._state = state
 
     def map(self, map: Map[Name, Value]) -> KeyMap[Name, Value]:
-        """The entries that this key has in a map: `order = await cx.map(OPEN).get("7")`."""
+        """Returns this key's entries in a map: `order = await cx.map(OPEN).get("7")`."""
         return self._open_map(map, is_blocking=False)
 
     def blocking_map(self, map: Map[Name, Value]) -> BlockingKeyMap[Name, Value]:
-        """The `map` for `def` handlers, whose reads block."""
+        """Like `map`, but with blocking reads, for `def` handlers."""
         return BlockingKeyMap(self._open_map(map, is_blocking=True))
 
     def delete_state(self) -> None:
-        """Deletes the state, whatever the handler does with it, and the entries and timers so far.
+        """Deletes the state, even if the handler changes it, and all entries and timers so far.
 
-        The answers to open asks still come, and workflow runs are kept.
+        Answers to open asks still arrive, and workflow runs are kept.
         """
         ack = self._stateful_ack(CHANGES_STATE)
         ack.delete_state = True
@@ -598,15 +600,15 @@ class Cx(Generic[State, Db]):
         self._drafts.clear()
 
     def set_timer(self, name: str, delay: Duration) -> None:
-        """Sets or replaces a timer of this key. A key can have 16 timers, including its expiry."""
+        """Sets or replaces one of this key's timers. A key can have 16, including its expiry."""
         self._edit_timer(name, millis(delay))
 
     def cancel_timer(self, name: str) -> None:
-        """Cancels a timer of this key, also if the timer is due already."""
+        """Cancels one of this key's timers, even if it is already due."""
         self._edit_timer(name, None)
 
     def expire_in(self, delay: Duration) -> None:
-        """Deletes the state, entries and timers of this key after `delay`, without a handler."""
+        """Deletes this key's state, entries and timers after `delay`, without calling a handler."""
         ack = self._stateful_ack("changes a timer")
         ack.expire_in_ms = millis(delay)
         ack.cancel_expiry = False
@@ -655,7 +657,7 @@ class Cx(Generic[State, Db]):
     def _edit_timer(self, name: str, delay_ms: int | None) -> None:
         ack = self._stateful_ack("changes a timer")
         if not 1 <= len(name.encode()) <= _TIMER_NAME_BYTES_MAX:
-            raise Unstorable(f"the name of a timer must have 1 to {_TIMER_NAME_BYTES_MAX} bytes")
+            raise Unstorable(f"a timer name must be 1 to {_TIMER_NAME_BYTES_MAX} bytes")
         if is_reserved(name):
             raise Unstorable(
                 f"rename the timer {name!r}: the prefix {RESERVED_PREFIX!r} is reserved"
@@ -682,7 +684,7 @@ class Cx(Generic[State, Db]):
         ack.reply, ack.reply_later = None, None
         if isinstance(reply, Ticket):
             if reply not in self._tickets:
-                raise Unstorable("the handler has returned a ticket that this call has not taken")
+                raise Unstorable("the handler returned a ticket that this call did not create")
             ack.reply_later = self._tickets[reply]
         elif reply is not None:
             ack.reply = _encode_reply(reply_type, reply)
@@ -773,7 +775,7 @@ class Cx(Generic[State, Db]):
 
     def _open_ack(self) -> Outcome:
         if self._has_ended:
-            raise ServiceError(f"the call for {self.topic}@{self.offset} has ended already")
+            raise ServiceError(f"the call for {self.topic}@{self.offset} has already ended")
         return self._ack
 
 
@@ -810,7 +812,7 @@ DbCx: TypeAlias = Cx[None, Db]
 
 
 class Item(Cx[None, Db], Generic[_Event, Db]):
-    """One `event` of a batch, with its own context."""
+    """One `event` in a batch, with its own context."""
 
     __slots__ = ("_failure", "event")
 
@@ -822,25 +824,28 @@ class Item(Cx[None, Db], Generic[_Event, Db]):
         self._failure: Exception | None = None
 
     def fail(self, failure: Exception) -> None:
-        """Fails only this event. Later events of its key in this batch come again after it."""
+        """Fails only this event.
+
+        Later events with its key in this batch are redelivered after it.
+        """
         self._open_ack()
         self._failure = failure
 
     def reply(self, reply: object) -> None:
-        """Answers the caller of `ask` if this event succeeds, or later if `reply` is its ticket."""
+        """Replies to the caller of `ask` if this event succeeds. Pass its ticket to reply later."""
         self._set_reply(self.event, reply)
 
 
 class Batch(list[Item[_Event, Db]]):
-    """Several events of one handler in order, for sinks that commit once for all of them.
+    """An ordered batch of events for one handler, for sinks that commit once per batch.
 
-    If the handler raises, each event is retried alone. `Fatal` and `Skip` apply only to a batch
-    of one, and otherwise count as a failed attempt.
+    If the handler raises, each event is retried individually. `Fatal` and `Skip` apply only to a
+    batch of one, and otherwise count as a failed attempt.
     """
 
     @property
     def db(self) -> Db:
-        """The transaction of all items, for a `Batch[YourEvent, AsyncSession]`; see `Cx.db`.
+        """The items' shared transaction, in a `Batch[YourEvent, AsyncSession]`; see `Cx.db`.
 
         After `Item.fail`, it is rolled back, and the handler is called again without that item.
         """
@@ -848,9 +853,9 @@ class Batch(list[Item[_Event, Db]]):
 
 
 def add_event_fields(record: logging.LogRecord) -> bool:
-    """A filter for log handlers that adds `service`, `event_id`, `key` and `attempt` to a record.
+    """A log handler filter that adds `service`, `event_id`, `key` and `attempt` to each record.
 
-    The field `tidings` has all of them as text for a format. Outside of handlers, it is empty.
+    The `tidings` field combines them into one string for log formats. It is empty outside handlers.
     """
     fields: dict[str, object] = {}
     if current := _tracing.handled.get():

@@ -4,11 +4,11 @@ from collections.abc import Mapping
 
 
 class TidingsError(Exception):
-    """The base of all errors of the library."""
+    """The base class for the library's errors."""
 
 
 class PlanError(TidingsError):
-    """An event type or a service is declared in a way that cannot work."""
+    """An event type or service declaration is invalid."""
 
 
 class ServiceError(TidingsError):
@@ -16,25 +16,26 @@ class ServiceError(TidingsError):
 
 
 class TransactionError(TidingsError):
-    """A database transaction is missing, has ended too early, or lacks the tables of tidings."""
+    """A database transaction is missing or ended too early, or the tidings tables do not exist."""
 
 
 class UnreadableState(TidingsError):
-    """A stored state or entry has a newer version than this program, or does not fit its type."""
+    """A stored state or entry is newer than this program supports, or does not match its type."""
 
 
 class BadTicket(TidingsError, ValueError):
-    """A text is no ticket, or was changed on its way."""
+    """A string is not a valid ticket, or was modified in transit."""
 
 
 class Refused(TidingsError):
-    """A node has refused a request, and would refuse it again.
+    """A node rejected the request, and retrying will not help.
 
     Attributes:
         status: The HTTP status.
-        code: The stable code, such as `T0129`. It is empty if a proxy has answered.
-        fields: The fault of each field that breaks a schema, by pointers such as `#/data/grams`.
-        follows_unknown_outcome: An earlier attempt of the request may have been carried out.
+        code: The stable error code, such as `T0129`. Empty if the response came from a proxy.
+        fields: The error for each field that violates a schema, keyed by a pointer such as
+            `#/data/grams`.
+        follows_unknown_outcome: An earlier attempt may have taken effect.
     """
 
     follows_unknown_outcome = False
@@ -49,15 +50,15 @@ class Refused(TidingsError):
 
 
 class Unavailable(TidingsError):
-    """No node has confirmed a request in time, or another dependency is down.
+    """No node confirmed the request in time, or another dependency is down.
 
-    A handler can raise it too. Its event then comes again every few seconds and uses no attempt,
-    however long that lasts, and `tidings status` shows the message.
+    A handler can raise it too. Its event then is redelivered every few seconds without using an
+    attempt, for as long as the outage lasts, and `tidings status` shows the message.
 
     Attributes:
-        is_outcome_unknown: A node may have carried out the request.
-        event_ids: The ids of the events that were sent. A repeat with these ids stores them only
-            once, for as long as the topic remembers ids: ten minutes, or less under heavy traffic.
+        is_outcome_unknown: A node may have executed the request.
+        event_ids: The IDs of the events that were sent. A retry with these IDs is deduplicated for
+            as long as the topic remembers ids: ten minutes, or less under heavy traffic.
     """
 
     def __init__(self, message: str, is_outcome_unknown: bool = True) -> None:
@@ -67,24 +68,25 @@ class Unavailable(TidingsError):
 
 
 class TooManyRequests(Unavailable):
-    """Until the timeout, the nodes have had no capacity for a request; the message names the limit.
+    """The nodes had no capacity for the request before the timeout. The message names the limit.
 
-    For `ask`, this caller may have its whole quota of open requests, which end with their answers.
+    For `ask`, this caller may have used up its quota of open requests. A request counts until it is
+    answered.
     """
 
 
 class AskedByHandler(TidingsError):
-    """A handler, or a task that it has started, wants to wait for a reply. Nothing was sent.
+    """A handler, or work that it started, tried to wait for a reply. Nothing was sent.
 
-    A handler asks with `cx.ask`, and gets the answer as an event.
+    In a handler, use `cx.ask`, which delivers the answer as an event.
     """
 
 
 class AskError(TidingsError):
-    """The event of an `ask` is stored, but the caller gets no usable reply.
+    """An `ask` stored its event, but did not get a usable reply.
 
     Attributes:
-        event_id: The id of the stored event.
+        event_id: The ID of the stored event.
         offset: The offset of the stored event.
     """
 
@@ -99,23 +101,26 @@ class AskError(TidingsError):
 
 
 class AskTimeout(AskError):
-    """The event is not handled yet. `wait_for_reply` takes its id and offset, and waits longer."""
+    """The event has not been handled yet.
+
+    Pass its ID and offset to `wait_for_reply` to keep waiting.
+    """
 
 
 class NoReply(AskError):
-    """The service has settled the event without a reply."""
+    """The service settled the event without a reply."""
 
 
 class AskExpired(AskError):
-    """The handler has taken a ticket, and nobody has answered it before its deadline."""
+    """The handler took a ticket, but nobody answered it before its deadline."""
 
 
 class DeadLettered(AskError):
-    """The event has become a dead letter."""
+    """The event was dead-lettered."""
 
 
 class AskCancelled(AskError):
-    """The event was cancelled before its handler had finished."""
+    """The event was cancelled before its handler finished."""
 
 
 class RequestFailed(AskError):

@@ -42,22 +42,22 @@ class Declaration:
 
 
 class Event(BaseModel):
-    """The base of event types.
+    """The base class for event types.
 
     Example:
         class OrderPaid(tidings.Event, topic="orders", type="order.paid.v1", key="order_id"):
             order_id: str
             cents: int
 
-    Events with equal keys are handled in order. `key` is the name of a field, a tuple of several
-    names, a function of the event, or `None` for events without an order. Several values are
-    joined as by `join_key`. A class without arguments only shares its fields.
+    Events with the same key are handled in order. `key` is a field name, a tuple of field names, a
+    function of the event, or `None` for unordered events. Multiple values are joined with
+    `join_key`. A class without these arguments only provides fields for its subclasses.
 
-    The JSON Schema of the model is registered, so that nodes refuse wrong events. Pass
-    `schema=False` to let them accept all events, such as `"5"` for an `int`.
+    The model's JSON Schema is registered, so nodes reject invalid events. Pass `schema=False` to
+    accept anything, such as `"5"` for an `int`.
 
-    An event must read back from its JSON as it was written. Publishing raises a `ValueError` with
-    the name of a field that would not, such as a `SecretStr`, an excluded field or a subclass.
+    An event must round-trip through JSON. Publishing raises a `ValueError` that names any field
+    that does not, such as a `SecretStr`, an excluded field or a subclass.
     """
 
     # JSON has no NaN, so Pydantic would write it as null.
@@ -79,7 +79,7 @@ class Event(BaseModel):
             cls.__declaration__ = Declaration(topic, type, key, schema)
         elif topic or type or key is not ...:
             raise PlanError(
-                f"{cls.__name__} needs topic, type and key; write key=None if it needs no order"
+                f"{cls.__name__} needs topic, type and key; use key=None for unordered events"
             )
 
     @classmethod
@@ -93,7 +93,7 @@ class Event(BaseModel):
             )
         for name in key if isinstance(key, tuple) else [key]:
             if isinstance(name, str) and name not in cls.model_fields:
-                raise PlanError(f"the key {name!r} is no field of {cls.__name__}")
+                raise PlanError(f"the key {name!r} is not a field of {cls.__name__}")
 
 
 class Request(Event, Generic[Reply]):
@@ -117,10 +117,10 @@ class RawEvent:
 
 @dataclass(frozen=True, slots=True)
 class AnyEvent:
-    """The event of a catch-all handler. The context has its topic, type and key.
+    """The event that a catch-all handler receives. The context provides its topic, type and key.
 
     Attributes:
-        payload: The bytes as they were published. They are empty for a tombstone.
+        payload: The bytes as published. Empty for a tombstone.
     """
 
     payload: bytes
@@ -131,7 +131,7 @@ class AnyEvent:
 
 
 class Timer(BaseModel):
-    """A timer that is due, with the key and the name under which it was set."""
+    """A timer that fired, with its key and name."""
 
     key: str
     name: str
@@ -139,17 +139,17 @@ class Timer(BaseModel):
 
     @property
     def due(self) -> datetime:
-        """The time for which it was set. Its handler never starts earlier."""
+        """When the timer was due. Its handler never starts earlier."""
         return datetime.fromtimestamp(self.due_ms / 1000, UTC)
 
 
 class Tick(BaseModel):
-    """A due time of a cron schedule.
+    """One occurrence of a cron schedule.
 
     Attributes:
-        name: The name of the schedule, without its service.
-        due: The time at which it was due, with the offset of the schedule's zone. It is the same
-            in each attempt, and its handler never starts earlier.
+        name: The schedule's name, without the service name.
+        due: When it was due, with the UTC offset of the schedule's time zone. It is stable across
+            attempts, and its handler never starts earlier.
     """
 
     name: str
@@ -160,7 +160,7 @@ def declaration_of(model: type[object]) -> Declaration:
     """The declaration of an event type. Raises `PlanError` for any other class."""
     declaration = getattr(model, "__declaration__", None)
     if not isinstance(declaration, Declaration):
-        raise PlanError(f"{model!r} is no tidings.Event with a topic, a type and a key")
+        raise PlanError(f"{model!r} is not a tidings.Event with a topic, a type and a key")
     return declaration
 
 

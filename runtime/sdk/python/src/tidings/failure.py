@@ -1,6 +1,6 @@
-"""The exceptions with which a handler decides the fate of its event.
+"""Exceptions that a handler raises to control what happens to its event.
 
-Any other exception retries the event with back-off, until its attempts are used up.
+Any other exception retries the event with backoff, until its attempts are exhausted.
 """
 
 import traceback
@@ -24,7 +24,7 @@ _TRACE_GAP = "\n[the middle of this trace was cut]\n"
 
 
 class Fatal(Exception):
-    """The event becomes a dead letter at once, because no retry can succeed."""
+    """Dead-letters the event immediately, because no retry can succeed."""
 
 
 class Unstorable(Fatal):
@@ -35,7 +35,7 @@ class Unstorable(Fatal):
 
 
 class StepFailed(Fatal):
-    """A step has failed for good: its call raised `Fatal`, or its retry policy is exhausted.
+    """A step failed permanently: its call raised `Fatal`, or its retry policy is exhausted.
 
     The failure is recorded, so every later attempt sees it too. Catch it to compensate, and run
     each compensation as a step. Re-raising it afterwards dead-letters the event.
@@ -99,9 +99,9 @@ class AskFailed(StepFailed):
 class Suspended(BaseException):
     """Ends an attempt whose step has no recorded outcome, for example because it will be retried.
 
-    It passes `except Exception`, but `finally` and `with` blocks run, so never compensate there.
-    Catching it changes nothing: no further step starts, and the handler's result is ignored. If
-    the step runs in another task, as with `gather`, the handler's task is cancelled instead.
+    It bypasses `except Exception`, but `finally` and `with` blocks run, so never compensate there.
+    Catching it changes nothing: no further step starts, and the handler's result is ignored. If the
+    step runs in another task, as with `gather`, the handler's task is cancelled instead.
 
     A workflow's wait ends its call in the same way.
 
@@ -118,10 +118,10 @@ class NoCapacity(Unavailable):
 
 
 class Interrupted(CancelledError):
-    """The call is over: its event was cancelled, its time has run out, or its token is stale.
+    """The call is over: its event was cancelled, it timed out, or its token is stale.
 
-    Nothing can interrupt the thread of a `def` handler, so `cx.step`, `cx.progress` and
-    `cx.raise_if_cancelled` raise this. Like any `CancelledError`, it passes `except Exception`.
+    A `def` handler's thread cannot be interrupted, so `cx.step`, `cx.progress` and
+    `cx.raise_if_cancelled` raise this. Like any `CancelledError`, it bypasses `except Exception`.
     """
 
 
@@ -133,16 +133,16 @@ class UnlistedRequest(Exception):
 
 
 class Skip(Exception):
-    """The event is acknowledged, but its emitted events, state and timers are discarded."""
+    """Acknowledges the event, but discards its emitted events, state changes and timers."""
 
 
 class RetryIn(Exception):
-    """The event comes again after `delay`, or after a day at the latest, and uses no attempt.
+    """Redelivers the event after `delay` (at most a day), without using an attempt.
 
-    Later events of its key wait. The `wait_limit` of the handler ends the waiting.
+    Later events with the same key wait. The handler's `wait_limit` caps the total wait.
     """
 
-    def __init__(self, delay: Duration, reason: str = "the handler has asked to wait") -> None:
+    def __init__(self, delay: Duration, reason: str = "the handler asked to wait") -> None:
         super().__init__(reason)
         self.delay_ms = millis(delay)
 
@@ -158,11 +158,11 @@ class StepRetry(RetryIn):
 
 @dataclass(frozen=True, slots=True)
 class FinalError:
-    """Why an event becomes a dead letter.
+    """Why an event is being dead-lettered.
 
     Attributes:
         reason: `fatal`, `unstorable`, `attempts_exhausted`, `waited_too_long` or `process_crashed`.
-        error: The text of the last error.
+        error: The last error message.
     """
 
     reason: str

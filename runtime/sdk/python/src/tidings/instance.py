@@ -1,4 +1,4 @@
-"""An instance runs services in this process, on its own or inside a web server."""
+"""An instance runs services in this process, standalone or inside a web server."""
 
 import asyncio
 import logging
@@ -50,15 +50,16 @@ _TOLD_DRAIN_MAX = 24 * 3600
 
 
 class InstanceSettings(Settings, total=False):
-    """The keyword arguments of an instance, which include the `Settings` of a client.
+    """Keyword arguments for an instance, including the client `Settings`.
 
     Attributes:
-        version: The version of your program, which operators see. The default is
+        version: Your program's version, as shown to operators. The default is
             `TIDINGS_PROGRAM_VERSION`.
-        drain_timeout: How long a stop waits for running handlers. The default is
+        drain_timeout: How long shutdown waits for running handlers. The default is
             `TIDINGS_NODE__DRAIN_TIMEOUT`, or else 10 s.
         http_port: Serves `/livez`, `/readyz` and `/metrics` on this port; 0 picks a free one. The
-            default is `TIDINGS_HTTP__PORT`, or else no port. A taken port raises `ServiceError`.
+            default is `TIDINGS_HTTP__PORT`, or else no port. A port that is in use raises
+            `ServiceError`.
         http_address: The IP address for `http_port`. The default is `TIDINGS_HTTP__ADDRESS`, or
             else `127.0.0.1`.
     """
@@ -77,14 +78,15 @@ class Runnable(Protocol):
 
 
 class Instance:
-    """Runs services for the time of an `async with`, and then stops them gracefully.
+    """Runs services for the duration of an `async with` block, then stops them gracefully.
 
     Example:
         async with tidings.Instance(catalog, audit, version="1.4") as instance:
             await instance.wait_until_ready()
 
-    The services join in the background, and keep trying while no node answers. Leaving the block
-    raises the error of a service that has failed. Most programs use `run` or `lifespan` instead.
+    The services join in the background, and keep retrying while no node is reachable. Leaving the
+    block raises the error of any service that failed. Most programs use `run` or `lifespan`
+    instead.
     """
 
     _repeats_every_event = False
@@ -118,7 +120,7 @@ class Instance:
         register_hooks()
         for service in self._services:
             if service._consumer:
-                raise ServiceError(f"{service._plan.name} is running already in this process")
+                raise ServiceError(f"{service._plan.name} is already running in this process")
         async with AsyncExitStack() as stack:
             self._process = process = await self._open_process(stack)
             self._consumers = [Consumer(service._plan, process) for service in self._services]
@@ -145,11 +147,11 @@ class Instance:
         self._raise_failure()
 
     def ready(self) -> bool:
-        """Whether all services have joined, and are working."""
+        """Whether all services have joined the cluster and are working."""
         return bool(self._consumers) and all(consumer.is_ready for consumer in self._consumers)
 
     async def wait_until_ready(self, timeout: Duration = 30) -> None:
-        """Raises `TimeoutError` with the reason, or the error of a service that has failed."""
+        """Waits until ready. Raises `TimeoutError` with the reason, or a failed service's error."""
         deadline = monotonic() + seconds(timeout)
         while not self.ready():
             self._raise_failure()
@@ -163,7 +165,7 @@ class Instance:
             await asyncio.sleep(0.01)
 
     async def wait_for_failure(self) -> BaseException:
-        """Returns the error once a plan is refused, or a resource or a task escalates."""
+        """Waits until a plan is rejected or a resource or task escalates, and returns the error."""
         failures = [consumer.failure for consumer in self._consumers]
         failed, _ = await asyncio.wait(failures, return_when=asyncio.FIRST_COMPLETED)
         return failed.pop().result()
@@ -216,11 +218,11 @@ class Instance:
 def run(*services: Runnable, **settings: Unpack[InstanceSettings]) -> None:
     """Runs services as the main program, until SIGTERM or Ctrl-C.
 
-    Running handlers then finish, and a second signal ends the process at once. In a daemon thread,
-    as under the reloader of Django, the services stop in the same way when the program exits.
-    Unless the program has configured `logging`, lines from `INFO` on go to standard error.
+    Running handlers then finish, and a second signal exits immediately. In a daemon thread, as
+    under Django's reloader, the services stop in the same way when the program exits. Unless the
+    program has configured `logging`, logs at `INFO` and above go to standard error.
 
-    Raises `PlanError` if a plan is refused, and `ServiceError` if a service escalates.
+    Raises `PlanError` if a plan is rejected, and `ServiceError` if a service escalates.
     """
     with _default_logging():
         asyncio.run(serve(*services, **settings))
@@ -248,7 +250,7 @@ def _default_logging() -> Iterator[None]:
 
 
 async def serve(*services: Runnable, **settings: Unpack[InstanceSettings]) -> None:
-    """Does the same as `run` in the running event loop, and leaves `logging` alone."""
+    """Like `run`, but uses the running event loop and does not configure `logging`."""
     instance, loop = Instance(*services, **settings), asyncio.get_running_loop()
     instance._owns_process = threading.current_thread() is threading.main_thread()
     stopping = asyncio.Event()
@@ -274,7 +276,7 @@ def lifespan(
     """Runs services inside a web server: `FastAPI(lifespan=tidings.lifespan(catalog, audit))`.
 
     The server starts when the services are ready, or after 5 s. If a service escalates later, the
-    process gets SIGTERM. The default of `program` is the first service, and not the server's name.
+    process receives SIGTERM. `program` defaults to the first service's name, not the server's.
     """
     if services:
         settings.setdefault("program", services[0]._plan.name)

@@ -1,4 +1,4 @@
-"""A key of several fields is one text, which all languages join in the same way."""
+"""A composite key is a single string, which all languages build in the same way."""
 
 from enum import Enum
 from typing import TypeAlias
@@ -11,7 +11,7 @@ Key: TypeAlias = str | int | UUID | tuple[str | int | UUID, ...]
 
 
 def join_key(*parts: object) -> str:
-    """The text of a key with these fields: `join_key("acme", 7)` is `acme/7`.
+    """Joins fields into a composite key: `join_key("acme", 7)` is `acme/7`.
 
     In each part, `%` becomes `%25` and `/` becomes `%2F`.
     """
@@ -26,7 +26,7 @@ def text_of_field(value: object) -> str:
 
 
 def split_key(key: str) -> list[str]:
-    """The texts of the fields of a key, such as `cx.key`. It is the reverse of `join_key`."""
+    """Splits a composite key, such as `cx.key`, into strings. The inverse of `join_key`."""
     return [part.replace("%2F", "/").replace("%25", "%") for part in key.split("/")]
 
 

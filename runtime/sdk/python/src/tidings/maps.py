@@ -1,4 +1,4 @@
-"""A map is a sorted collection in a key, whose entries are read when they are needed."""
+"""A map is a sorted per-key collection whose entries are loaded on demand."""
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
@@ -31,12 +31,12 @@ class Range(TypedDict, Generic[Name], total=False):
     """The keyword arguments that select entries. Without any, all entries are selected.
 
     Attributes:
-        start: The first name, which need not exist.
-        after: Like `start`, but without that name. It continues after a page.
-        stop: The end, without that name. It continues after a page in reverse.
-        prefix: The start of the names. If the names are tuples, it is their first parts.
-        reverse: Begins with the last of the selected entries.
-        limit: The most entries.
+        start: The inclusive lower bound, which need not exist.
+        after: Like `start`, but exclusive. Use it to fetch the next page.
+        stop: The exclusive upper bound. Use it to fetch the next page in reverse.
+        prefix: A name prefix, or the leading parts of tuple names.
+        reverse: Returns the entries in descending order.
+        limit: The maximum number of entries.
     """
 
     start: Name | None
@@ -48,7 +48,7 @@ class Range(TypedDict, Generic[Name], total=False):
 
 
 class Map(Generic[Name, Value]):
-    """Declares a map, which each key of a stateful service has beside its state.
+    """Declares a map that each key of a stateful service keeps alongside its state.
 
     Example:
         OPEN = tidings.Map("open", str, OpenOrder)
@@ -57,17 +57,17 @@ class Map(Generic[Name, Value]):
         async def invoiced(invoice: Invoiced, cx: tidings.Cx[Seller]) -> None:
             cx.map(OPEN).set(invoice.order_id, OpenOrder(cents=invoice.cents))
 
-    A key can have 16 maps with any number of entries. An entry has at most 256 KiB of JSON, and the
-    writes of one call have at most 1 MiB.
+    A key can have 16 maps with any number of entries. An entry is limited to 256 KiB of JSON, and
+    one call can write up to 1 MiB.
 
     Args:
-        name: The durable name of the map, of at most 64 bytes.
-        name_type: `str`, `int`, or a tuple of these, such as `tuple[int, str]`. Texts sort by their
-            code points, and numbers, from 0 to 2**64 - 1, by their values. A tuple sorts like its
-            parts joined with `/`. A name has at most 1,024 bytes.
-        value_type: Any type that Pydantic knows. Values are checked as states are.
-        version: As for the state of a `Service`. Each entry has the version that has written it.
-        upgrade: Makes a value from an older version and its decoded JSON.
+        name: The map's durable name, up to 64 bytes.
+        name_type: `str`, `int`, or a tuple of these, such as `tuple[int, str]`. Strings sort by
+            code point, and integers (0 to 2**64 - 1) by value. A tuple sorts like its parts joined
+            with `/`. A name is limited to 1,024 bytes.
+        value_type: Any type that Pydantic supports. Values are validated like state.
+        version: As for the state of a `Service`. Each entry records the version that wrote it.
+        upgrade: Migrates a value, given its old version and decoded JSON.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class Map(Generic[Name, Value]):
         upgrade: Callable[[int, Any], Value] | None = None,
     ) -> None:
         if not 1 <= len(name.encode()) <= _MAP_NAME_BYTES_MAX:
-            raise PlanError(f"the name of a map must have 1 to {_MAP_NAME_BYTES_MAX} bytes")
+            raise PlanError(f"a map name must be 1 to {_MAP_NAME_BYTES_MAX} bytes")
         if is_reserved(name):
             raise PlanError(f"rename the map {name!r}: the prefix {RESERVED_PREFIX!r} is reserved")
         self.name = name
@@ -157,10 +157,10 @@ class Map(Generic[Name, Value]):
 
 @dataclass(frozen=True, slots=True)
 class StateWithEntries(Generic[Name, Value, State]):
-    """The state of a key and one page of one of its maps, as they were at one moment.
+    """A consistent snapshot of a key's state and one page of one of its maps.
 
     Attributes:
-        state: It is `None` if the key has no state.
+        state: The state, or `None` if the key has no state.
         n_entries: The size of the whole map.
         has_more: Whether the selection may have entries beyond this page.
     """
@@ -172,10 +172,10 @@ class StateWithEntries(Generic[Name, Value, State]):
 
 
 class MapReader(Generic[Name, Value]):
-    """Reads one map of one key. `AsyncClient.map` makes it.
+    """Reads one key's map. Returned by `AsyncClient.map`.
 
-    Each request sees all that was committed before. A read raises `UnreadableState` for an entry
-    that has a newer version or does not fit its type.
+    Each request sees everything committed before it. A read raises `UnreadableState` for an entry
+    that has a newer version or does not match its type.
     """
 
     def __init__(self, map: Map[Name, Value], fetch: Fetch) -> None:
@@ -183,11 +183,11 @@ class MapReader(Generic[Name, Value]):
         self._fetch = fetch
 
     async def get(self, name: Name) -> Value | None:
-        """A copy of the value, or `None` if the map has no such entry."""
+        """Returns a copy of the value, or `None` if there is no such entry."""
         return next(iter((await self.get_many([name])).values()), None)
 
     async def get_many(self, names: Iterable[Name]) -> dict[Name, Value]:
-        """The entries that exist, in the order of the names. One request reads up to 1,000."""
+        """Returns the entries that exist, ordered like the names. One request reads up to 1,000."""
         names = list(names)
         with self._reading():
             texts = map(self._map._text_of, names)
@@ -197,13 +197,13 @@ class MapReader(Generic[Name, Value]):
             return dict(map(self._decode, entries))
 
     async def range(self, **selection: Unpack[Range[Name]]) -> list[tuple[Name, Value]]:
-        """The selected names with their values, in order: `range(prefix="A", limit=10)`."""
+        """Returns the selected names and values in order: `range(prefix="A", limit=10)`."""
         with self._reading():
             entries = await self._entries().range(self._map._query(selection))
             return list(map(self._decode, entries))
 
     async def len(self) -> int:
-        """The number of entries, which is known without reading them all."""
+        """Returns the number of entries, without reading them."""
         with self._reading():
             return await self._entries().count()
 
@@ -233,13 +233,13 @@ class Call(Protocol):
 
 
 class KeyMap(MapReader[Name, Value]):
-    """One map of the handled key. `Cx.map` makes it.
+    """One of the current key's maps. Returned by `Cx.map`.
 
-    Writes read nothing, and commit with the state. Reads see the writes of this call and of the
-    earlier events of the key. A value is a copy, so `set` it after a change.
+    Writes do not trigger a read, and commit with the state. Reads see the writes from this call and
+    from the key's earlier events. Values are copies, so call `set` after changing one.
 
-    If a read fails, or an entry is unreadable, the event comes again and uses no attempt, even if
-    the handler catches the error.
+    If a read fails, or an entry is unreadable, the event is redelivered without using an attempt,
+    even if the handler catches the error.
     """
 
     def __init__(self, map: Map[Name, Value], fetch: Fetch, cx: Call) -> None:
@@ -249,7 +249,7 @@ class KeyMap(MapReader[Name, Value]):
     def set(self, name: Name, value: Value) -> None:
         """Adds or replaces an entry.
 
-        If this call has read the entry, it keeps the stored fields that the type does not have.
+        If this call has read the entry, stored fields that the type does not declare are preserved.
         """
         draft, text, values = self._draft(), self._text_to_write(name), self._map._values
         if draft.version not in (None, values.version):
@@ -305,30 +305,30 @@ class KeyMap(MapReader[Name, Value]):
 
 
 class BlockingMapReader(Generic[Name, Value]):
-    """A `MapReader` whose methods block. `Client.map` makes it."""
+    """A `MapReader` whose methods block. Returned by `Client.map`."""
 
     def __init__(self, reader: MapReader[Name, Value]) -> None:
         self._reader = reader
 
     def get(self, name: Name) -> Value | None:
-        """A copy of the value, or `None` if the map has no such entry."""
+        """Returns a copy of the value, or `None` if there is no such entry."""
         return complete(self._reader.get(name))
 
     def get_many(self, names: Iterable[Name]) -> dict[Name, Value]:
-        """The entries that exist, in the order of the names."""
+        """Returns the entries that exist, ordered like the names."""
         return complete(self._reader.get_many(names))
 
     def range(self, **selection: Unpack[Range[Name]]) -> list[tuple[Name, Value]]:
-        """The selected names with their values, in order."""
+        """Returns the selected names and values in order."""
         return complete(self._reader.range(**selection))
 
     def len(self) -> int:
-        """The number of entries."""
+        """Returns the number of entries."""
         return complete(self._reader.len())
 
 
 class BlockingKeyMap(BlockingMapReader[Name, Value]):
-    """A `KeyMap` whose reads block. `Cx.blocking_map` makes it."""
+    """A `KeyMap` whose reads block. Returned by `Cx.blocking_map`."""
 
     def __init__(self, map: KeyMap[Name, Value]) -> None:
         super().__init__(map)

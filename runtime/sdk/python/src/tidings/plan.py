@@ -1,4 +1,4 @@
-"""The plan of a service: its handlers, resources and tasks, and its rules for failures."""
+"""A service's plan: its handlers, resources, tasks and failure policies."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
@@ -38,10 +38,10 @@ _SILENCE_MAX = 24 * 3600
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """Exponential back-off, for a number of `attempts` that includes the first one.
+    """A retry policy with exponential backoff. `attempts` includes the first attempt.
 
-    Each delay is random, between zero and a limit that doubles from `first` to `last`. Their
-    defaults are 0.1 s and 30 s.
+    Each delay is random, between zero and a limit that doubles from `first` to `last`. They default
+    to 0.1 s and 30 s.
 
     Without `attempts`, an event gets 20, but work in progress is retried for a day: a timer, an
     ask's answers, or an event that has started a step.
@@ -54,9 +54,9 @@ class Retry:
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """The most handlers that run at once and that start in a period, across all instances.
+    """A concurrency and rate limit on handlers, across all instances.
 
-    It has at most one of the three rates. Each number is a positive integer.
+    Set at most one of the three rates. All values must be positive integers.
     """
 
     concurrency: int | None = None
@@ -77,7 +77,7 @@ class Limit:
 
 @dataclass(frozen=True, slots=True)
 class Batching:
-    """A batch starts with `size` events, at most 256, or when its oldest has waited for `wait`."""
+    """A batch starts once it has `size` events (at most 256) or its oldest has waited `wait`."""
 
     size: int = 64
     wait: Duration = 0
@@ -87,19 +87,19 @@ class HandlerOptions(TypedDict, total=False):
     """The keyword arguments of a handler's decorator.
 
     Attributes:
-        timeout: After this time, a call is cancelled and its attempt has failed.
-        max_silence: How long the process may send no heartbeats during a call, as when native code
-            holds the GIL. After that, its events move to other instances, which counts as a crash.
-            The default is the timeout, but at most 30 s. The limit is 24 hours.
-        retry: The attempts of an event, and the delays between them.
+        timeout: Cancels a call after this long, which fails the attempt.
+        max_silence: How long the process may go without sending heartbeats during a call, as when
+            native code holds the GIL. After that, its events move to other instances, which counts
+            as a crash. The default is the timeout, but at most 30 s. The limit is 24 hours.
+        retry: How many attempts an event gets, and the delays between them.
         wait_limit: How long `RetryIn` may keep an event waiting. The default is 24 hours.
-        on_max_attempts: The fate of an event after its last attempt or its wait limit, and
-            of an event that is undecodable or whose result cannot be stored. With `pause_key`, its
-            key waits for an operator. The default is `dead_letter`, but `pause_key` for a
-            stateful service's work in progress; see `Retry`.
-        priority: While workers are scarce, the keys of a higher priority get most of them, but
-            never all. The order within a key stays. The default is `normal`.
-        cancellable: Lets those who may publish an event cancel it. Operators always can.
+        on_max_attempts: What happens to an event that exhausts its attempts or its wait limit,
+            cannot be decoded, or produces a result that cannot be stored. With `pause_key`, its key
+            waits for an operator. The default is `dead_letter`, but `pause_key` for a stateful
+            service's work in progress; see `Retry`.
+        priority: While workers are scarce, higher-priority keys get most of them, but never all.
+            Per-key order is preserved. The default is `normal`.
+        cancellable: Lets anyone who may publish an event cancel it. Operators always can.
     """
 
     timeout: Duration
@@ -112,7 +112,7 @@ class HandlerOptions(TypedDict, total=False):
 
 
 class WorkflowOptions(TypedDict, total=False):
-    """The keyword arguments of `Service.workflow` that handlers have too.
+    """The keyword arguments that `Service.workflow` shares with handlers.
 
     Attributes:
         timeout: Limits the work between two waits. Waiting does not count. After its first wait, a
@@ -120,7 +120,7 @@ class WorkflowOptions(TypedDict, total=False):
         max_silence: As in `HandlerOptions`. After a wait, the service's longest one applies.
         retry: As in `HandlerOptions`. All workflows of a service need the same policy.
         priority: As in `HandlerOptions`.
-        cancellable: Lets those who may start a run cancel it. The default is `True`.
+        cancellable: Lets anyone who may start a run cancel it. The default is `True`.
     """
 
     timeout: Duration
@@ -295,7 +295,7 @@ class Plan:
     def add_timer(self, name: str | None, handler: Handler) -> None:
         """Raises `PlanError` if the handler does not fit the service or its other timers."""
         if self.state_type is None:
-            raise PlanError(f"{self.name} needs `state=` to have timers")
+            raise PlanError(f"{self.name} needs `state=` to use timers")
         if name and is_reserved(name):
             raise PlanError(
                 f"rename the timer {name!r}: the prefix {RESERVED_PREFIX!r} is reserved"
@@ -341,7 +341,7 @@ class Plan:
     def to_json(self) -> dict[str, object]:
         """The plan in a request for a lease. Raises `PlanError` if it is incomplete."""
         if not self.handlers:
-            raise PlanError(f"{self.name} has no handler of events")
+            raise PlanError(f"{self.name} has no event handler")
         # To the node, all timers are one type with one handler.
         handlers = self.handlers + list(self.timers.values())[:1] + list(self.internal.values())
         if unhandled := self.reactions.keys() - {handler.model for handler in handlers}:

@@ -1,4 +1,4 @@
-"""The database of a service, whose tables each event changes once."""
+"""A service's database, whose tables each event changes exactly once."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _WORKERS_MAX = 1024
 
 
 class Postgres:
-    """Gives each handler a transaction in `cx.db`, which commits once for each event.
+    """Gives each handler a transaction in `cx.db`, which commits once per event.
 
     Example:
         catalog = tidings.Service("catalog", database=tidings.Postgres(sessions))
@@ -53,20 +53,20 @@ class Postgres:
             cx.db.add(Sale(order_id=event.order_id))
             cx.emit(StockTaken(order_id=event.order_id))
 
-    With a sessionmaker of SQLAlchemy, `cx.db` is a session. With an engine, or with a pool of
-    psycopg, it is a connection. An asynchronous source needs `async def` handlers, and a blocking
-    source needs `def` handlers. Your program opens and closes the source.
+    With a SQLAlchemy sessionmaker, `cx.db` is a session. With an engine or a psycopg pool, it is a
+    connection. An async source requires `async def` handlers, and a blocking source requires `def`
+    handlers. Your program is responsible for opening and closing the source.
 
-    The database needs the tables of `tidings bridge outbox-sql`. While it is down, events wait,
-    and use no attempts. Raises `PlanError` for any other source.
+    The database needs the tables from `tidings bridge outbox-sql`. While it is down, events wait
+    without using attempts. Raises `PlanError` for any other source.
     """
 
     def __init__(self, source: Source) -> None:
         driver = driver_of(source)
         if driver is None or not driver.is_source(source):
             raise PlanError(
-                "Postgres takes a pool of psycopg, an engine of SQLAlchemy on psycopg or asyncpg, "
-                f"or a sessionmaker that is bound to one such engine, but not a {type(source)}"
+                "Postgres takes a psycopg pool, a SQLAlchemy engine on psycopg or asyncpg, "
+                f"or a sessionmaker that is bound to one such engine, not a {type(source)}"
             )
         self.is_async = driver.is_async(source)
         self._source = source

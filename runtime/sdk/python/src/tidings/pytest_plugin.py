@@ -1,4 +1,4 @@
-"""The fixtures, which pytest finds once the package is installed."""
+"""Fixtures that pytest discovers automatically once the package is installed."""
 
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack
@@ -51,7 +51,7 @@ async def tidings_node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StartNo
 
 @pytest.fixture
 def tidings_events() -> Iterator["CapturedEvents"]:
-    """Keeps the events of a Django project in memory; see `tidings.django.testing`."""
+    """Captures a Django project's events in memory; see `tidings.django.testing`."""
     from .django.testing import capture_events
 
     with capture_events() as events:
@@ -60,7 +60,7 @@ def tidings_events() -> Iterator["CapturedEvents"]:
 
 @pytest.fixture
 def tidings_live_node(transactional_db: None) -> Iterator["LiveNode"]:
-    """Runs a real node with all services of a Django project. It needs pytest-django."""
+    """Runs a real node with all of a Django project's services. Requires pytest-django."""
     from .django.testing import live_node
 
     with live_node() as node:

@@ -113,7 +113,7 @@ class RunHandle(Generic[Reply]):
     async def signal(self, event: Event, *, id: str | None = None) -> EventRef:
         """Publishes an event that only this run can receive, even while it is queued.
 
-        Raises `ValueError` if the event has another key. To get a reply, use `AsyncClient.ask`.
+        Raises `ValueError` if the event has a different key. To get a reply, use `AsyncClient.ask`.
         """
         return await self._client.publish(event, id=id, headers=self._run.signal_headers(event))
 

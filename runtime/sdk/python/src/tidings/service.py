@@ -1,4 +1,4 @@
-"""A service is a name with handlers, which decorators add."""
+"""A service is a named set of handlers, registered with decorators."""
 
 import inspect
 import math
@@ -58,29 +58,31 @@ class Service(Generic[State]):
     """A named set of handlers. All instances that run it share its events.
 
     Args:
-        name: The durable name under which the cluster keeps positions, state and dead letters.
+        name: The durable name under which the cluster stores positions, state and dead letters.
         workers: The number of keys that this process handles concurrently, from 1 to 1,024.
-        database: Gives each handler a transaction in `cx.db`, which commits once for each event.
-            For the ORM of Django, it is a `tidings.django.Database`.
-        state: Gives each key a state of this type, which can be any type that Pydantic knows.
-        initial: Makes the state of a new key. The default calls `state` without arguments.
-        version: Raise it when you rename, remove or convert a field of the state. An older process
-            never gets a newer state. A new field with a default needs no new version.
-        upgrade: Makes a state from an older version and its decoded JSON. By default that JSON
-            is validated as the current type, and its key waits if a field would be lost. The
-            result is stored once a handler changes it.
-        start: Where a new service starts to read.
-        timeout: The default timeout of the handlers.
-        retry: The default retries of the handlers.
-        limit: Limits the handlers of the whole service.
+        database: Gives each handler a transaction in `cx.db`, which commits once per event. For the
+            Django ORM, pass a `tidings.django.Database`.
+        state: Gives each key a state of this type, which can be any type that Pydantic supports.
+        initial: Creates a new key's state. The default calls `state` without arguments.
+        version: Increment it when you rename, remove or convert a state field. An older process
+            never receives newer state. Adding a field with a default does not require a new
+            version.
+        upgrade: Migrates a state, given its old version and decoded JSON. By default that JSON is
+            validated as the current type, and its key waits if a field would be lost. The result is
+            stored once a handler changes it.
+        start: Where a new service starts reading.
+        timeout: The default handler timeout.
+        retry: The default retry policy.
+        limit: A concurrency and rate limit for the whole service.
         limit_per_key_prefix: A separator and a limit for each tenant. With `":"`, the tenant
             of the key `acme:17` is `acme`.
-        batch: The size and the wait of batches.
-        broadcast: Gives every event to each process, for example for a cache in memory.
+        batch: The batch size and maximum wait.
+        broadcast: Delivers every event to every process, for example to maintain an in-memory
+            cache.
         propagate: Headers that emitted events inherit from the handled event.
-        ignore: Event types that are acknowledged on purpose without a handler.
-        escalate_after: Ends the process if a resource or a task keeps crashing for this long.
-            By default they restart for ever.
+        ignore: Event types to acknowledge deliberately without a handler.
+        escalate_after: Exits the process if a resource or a task keeps crashing for this long. By
+            default they restart forever.
     """
 
     def __init__(
@@ -105,7 +107,7 @@ class Service(Generic[State]):
         escalate_after: Duration = math.inf,
     ) -> None:
         if not SERVICE_NAME.fullmatch(name):
-            raise PlanError(f"the name {name!r} may have only a-z, 0-9, _, - and single dots")
+            raise PlanError(f"the name {name!r} may contain only a-z, 0-9, _, - and single dots")
         if database is not None:
             _check_database(name, database, state is not None, broadcast)
         self.name = name
@@ -116,7 +118,7 @@ class Service(Generic[State]):
             )
             _check_initial(name, self.state_type)
         elif initial or upgrade or version != 1:
-            raise PlanError(f"{name} needs `state=` to have initial, version or upgrade")
+            raise PlanError(f"{name} needs `state=` to use initial, version or upgrade")
         options: dict[str, object] = {
             "from": start,
             "broadcast": broadcast,
@@ -157,24 +159,24 @@ class Service(Generic[State]):
         topic: str | None = None,
         **options: Unpack[HandlerOptions],
     ) -> Any:
-        """Adds a handler, whose first annotation gives the event type.
+        """Registers a handler. Its first parameter's annotation determines the event type.
 
         Example:
             @catalog.on(timeout=10)
             async def paid(event: OrderPaid, cx: tidings.Cx) -> None:
                 cx.emit(StockTaken(order_id=event.order_id))
 
-        A return acknowledges the event, and the value is the reply for `ask`, or the ticket for
-        a later reply. An exception retries the event, unless it is `Fatal` or `Skip`, and so does
-        `sys.exit`. Events come at least once. Each call has its own context variables.
+        Returning acknowledges the event. The return value is the reply to `ask`, or a ticket for
+        replying later. Any exception other than `Fatal` or `Skip` retries the event, and so does
+        `sys.exit`. Events are delivered at least once. Each call has its own context variables.
 
         The handler takes `(event, cx)`, `(event)` or `(batch: Batch[YourEvent])`. A plain `def`
-        runs in a thread. `topic` replaces the topic of the type, and can be a pattern.
+        runs in a thread. `topic` overrides the event type's topic, and can be a pattern.
 
-        With the annotation `Answers[YourRequest]`, the handler gets the answers to `cx.ask`.
+        With the annotation `Answers[YourRequest]`, the handler receives the answers to `cx.ask`.
 
-        A tombstone, which deletes its key at Kafka, is skipped. With the annotation
-        `YourEvent | None`, the handler gets `None` for it.
+        A tombstone, which deletes its key in Kafka, is skipped. With the annotation
+        `YourEvent | None`, the handler receives `None` instead.
         """
 
         def add(function: _Function) -> _Function:
@@ -237,8 +239,8 @@ class Service(Generic[State]):
         pauses the key. Other exceptions are retried, and then pause it too.
 
         Args:
-            receives: The signal types for `Workflow.receive`. They have the run's key.
-            if_running: What happens to a start with another ID while the key has an open run.
+            receives: The signal types for `Workflow.receive`. Signals must have the run's key.
+            if_running: What happens to a start with a different ID while the key has an open run.
             options: `timeout`, `retry` and the other `WorkflowOptions`.
         """
 
@@ -269,9 +271,10 @@ class Service(Generic[State]):
     def on_any(
         self, topics: str, **options: Unpack[HandlerOptions]
     ) -> Callable[[_Function], _Function]:
-        """Adds a handler of `AnyEvent` or `Batch[AnyEvent]` for events that no other handler takes.
+        """Adds a catch-all handler, which takes `AnyEvent` or `Batch[AnyEvent]`.
 
-        `topics` is a name, or a pattern such as `orders.*` or `*` that includes later topics.
+        It receives the events that no other handler matches. `topics` is a topic name, or a pattern
+        such as `orders.*` or `*`, which also matches topics created later.
         """
 
         def add(function: _Function) -> _Function:
@@ -292,10 +295,10 @@ class Service(Generic[State]):
     def timer(
         self, name: str | None = None, **options: Unpack[HandlerOptions]
     ) -> Callable[[_Function], _Function]:
-        """Adds the handler of a timer, which takes `(cx)` or `(timer, cx)`.
+        """Adds a timer handler, which takes `(cx)` or `(timer, cx)`.
 
-        Without a name, it gets the timers that have no handler of their own. All timers of a
-        service have the same options, except for `timeout` and `max_silence`.
+        Without a name, it handles the timers that have no handler of their own. All timers in a
+        service must share the same options, except for `timeout` and `max_silence`.
         """
 
         def add(function: _Function) -> _Function:
@@ -325,12 +328,12 @@ class Service(Generic[State]):
             async def nightly(tick: tidings.Tick, cx: tidings.Cx) -> None:
                 await write_report(tick.due.date())
 
-        `expression` has the fields minute, hour, day, month and weekday. `name` has a-z, 0-9, `_`
-        and `-`, and is the name of the function by default. A mistake raises `PlanError` when
-        the service starts.
+        `expression` has the fields minute, hour, day, month and weekday. `name` may contain a-z,
+        0-9, `_` and `-`, and defaults to the function's name. An invalid value raises `PlanError`
+        when the service starts.
 
-        Each tick goes to one process, and a restart changes nothing. The next tick waits until
-        the last one is handled, and then one tick stands for all missed times.
+        Each tick goes to one process, and restarts do not affect the schedule. A tick waits until
+        the previous one is handled, and missed ticks are coalesced into one.
         """
 
         def add(function: _Function) -> _Function:
@@ -347,11 +350,12 @@ class Service(Generic[State]):
         return add
 
     def on_dead_letter(self, reaction: _Function) -> _Function:
-        """Adds a reaction that runs right before an event becomes a dead letter.
+        """Adds a reaction that runs right before an event is dead-lettered.
 
-        It takes `(event: YourEvent, error: FinalError, cx)`, and gets no state. Its emitted events
-        and its replies to tickets are stored with the dead letter. If it fails, the dead letter is
-        stored alone. For a handler of answers, it has the same first annotation as that handler.
+        It takes `(event: YourEvent, error: FinalError, cx)`, and cannot access state. Its emitted
+        events and its replies to tickets are stored with the dead letter. If it fails, only the
+        dead letter is stored. To react for an answer handler, use the same first annotation as that
+        handler.
         """
         model = event_of(reaction).model
         if model is None:
@@ -366,7 +370,7 @@ class Service(Generic[State]):
         return reaction
 
     def around(self, hook: _Hook) -> _Hook:
-        """Runs a hook around each call of a handler, for metrics and error reporting.
+        """Runs a hook around each handler call, for metrics and error reporting.
 
         Example:
             @catalog.around
@@ -374,8 +378,8 @@ class Service(Generic[State]):
                 with DURATION.labels(cx.event_type).time():
                     await call_next()
 
-        If the hook returns, the event is acknowledged, also if the hook has caught an exception.
-        The first hook is the outermost. For a batch, it gets the context of the first event.
+        If the hook returns, the event is acknowledged, even if the hook caught an exception. The
+        first hook is the outermost. For a batch, it receives the first event's context.
 
         For a workflow, it runs around each event that reaches a run. It can reject a new start or
         signal, but cannot suppress a run's failure.
@@ -384,7 +388,7 @@ class Service(Generic[State]):
         return hook
 
     def resource(self, generator: Callable[[], AsyncIterator[Value]]) -> Resource[Value]:
-        """Opens a value before the first event, and closes it after the last event.
+        """Adds a resource, which is opened before the first event and closed after the last.
 
         Example:
             @catalog.resource
@@ -392,7 +396,7 @@ class Service(Generic[State]):
                 async with asyncpg.create_pool(DATABASE_URL) as opened:
                     yield opened
 
-        Handlers use `pool.value`. A failed start is repeated with a back-off of at most 10 s.
+        Handlers use `pool.value`. A failed start is retried with a backoff of at most 10 s.
         Meanwhile the service is not ready, and its events go to other processes.
         """
         if not inspect.isasyncgenfunction(generator):
@@ -414,10 +418,10 @@ class Service(Generic[State]):
         *,
         restart: Restart = "permanent",
     ) -> Any:
-        """Runs an `async def` without arguments beside the handlers, until the service stops.
+        """Runs an `async def` without arguments as a background task, until the service stops.
 
         A `permanent` task restarts whenever it ends, a `transient` task only after an exception,
-        and a `temporary` task never. The back-off is at most 10 s.
+        and a `temporary` task never. The backoff is at most 10 s.
         """
 
         def add(function: _Task) -> _Task:
@@ -437,13 +441,14 @@ class Service(Generic[State]):
     def ready(self) -> bool:
         """Whether this instance of the service is working, for a readiness probe.
 
-        A broadcast service is ready only after it has handled the events from before its start.
+        A broadcast service is ready only after it has handled the events published before it
+        started.
         """
         return self._consumer is not None and self._consumer.is_ready
 
     @property
     def client(self) -> AsyncClient:
-        """The client of the running service. Raises `ServiceError` if it does not run."""
+        """The running service's client. Raises `ServiceError` if the service is not running."""
         if self._consumer is None:
             raise ServiceError(f"{self.name} is not running; start it, or use a tidings.Client")
         return self._consumer.process.client
@@ -485,7 +490,7 @@ class Service(Generic[State]):
         headers: Mapping[str, str] | None = None,
         within: Any = ...,
     ) -> Published | str:
-        """Publishes an event with `client`, for example in a route of the web server.
+        """Publishes an event with `client`, for example from a web route.
 
         With `within`, the event is published if that transaction commits.
         """
@@ -583,6 +588,6 @@ def _check_initial(name: str, state_type: StateType) -> None:
         state_type.encode_change(state_type.initial(), state_type.load_initial())
     except Exception as error:
         raise PlanError(
-            f"{name} cannot make the state of a new key, so it needs defaults for all fields, "
+            f"{name} cannot create a new key's state, so it needs defaults for all fields, "
             f"or `initial=`: {describe(error)}"
         ) from error

@@ -1,4 +1,4 @@
-"""Where the nodes are, and how this program introduces itself to them."""
+"""Connection settings: where the nodes are, and how this program identifies itself."""
 
 import logging
 import math
@@ -31,19 +31,19 @@ _Value = TypeVar("_Value")
 
 
 class Settings(TypedDict, total=False):
-    """The keyword arguments with which clients and instances connect.
+    """Connection settings for clients and instances, passed as keyword arguments.
 
     Attributes:
-        server: The URLs of the nodes, as a list or with commas. The default is
+        server: Node URLs, as a list or a comma-separated string. The default is
             `TIDINGS_CLIENT__SERVER`, or else `http://127.0.0.1:7270`.
-        token: The secret of a credential. The default is `TIDINGS_CLIENT__TOKEN`,
-            `TIDINGS_CREDENTIAL`, or the content of `TIDINGS_CREDENTIAL_FILE`.
-        ca_file: The authorities for HTTPS in a PEM file. The default is
-            `TIDINGS_CLIENT__CA_FILE`, or else the authorities of the system.
+        token: A credential's secret. The default is `TIDINGS_CLIENT__TOKEN`, `TIDINGS_CREDENTIAL`,
+            or the content of `TIDINGS_CREDENTIAL_FILE`.
+        ca_file: A PEM file with the CA certificates for HTTPS. The default is
+            `TIDINGS_CLIENT__CA_FILE`, or else the system's trust store.
         program: The name that operators see. The default is the name of the main script.
-        transport: With `auto`, requests share a WebSocket, unless a proxy does not pass it. With
-            `http`, each is a plain HTTP request. The default is `TIDINGS_CLIENT__TRANSPORT`, or
-            else `auto`.
+        transport: With `auto`, requests share a WebSocket, unless a proxy blocks it. With `http`,
+            each is a plain HTTP request. The default is `TIDINGS_CLIENT__TRANSPORT`, or else
+            `auto`.
 
     Both files may be replaced while the program runs.
     """

@@ -1,4 +1,4 @@
-"""Resources and tasks of a service, which start again with back-off after a crash."""
+"""A service's resources and tasks, which restart with backoff after a crash."""
 
 import asyncio
 import logging

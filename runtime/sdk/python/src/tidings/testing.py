@@ -1,4 +1,4 @@
-"""A real node for tests of whole services, and a context for tests of single handlers."""
+"""Test helpers: a real node for whole services, and a context for individual handlers."""
 
 import asyncio
 import json
@@ -72,7 +72,7 @@ _POLL_INTERVAL = 0.005
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """An event that a service has given up. `reason` is a word such as `fatal` or `undecodable`."""
+    """A dead-lettered event. `reason` is a code such as `fatal` or `undecodable`."""
 
     topic: str
     offset: int
@@ -87,14 +87,15 @@ class DeadLetter:
 
 
 class TestNode(AsyncClient):
-    """A client of an empty node whose clock can jump. With pytest, use `tidings_node`.
+    """A client for an empty node with a virtual clock. With pytest, use `tidings_node`.
 
     Example:
         async with await TestNode.start(ordering) as node:
             await node.publish(Requested(order_id="7"))
             await node.advance(minutes=2)
 
-    The node is the binary in `TIDINGS_BIN`, or that of the wheel, or `tidings` on the `PATH`.
+    The node is the binary in `TIDINGS_BIN`, the one bundled in the wheel, or `tidings` on the
+    `PATH`.
     """
 
     __test__ = False
@@ -119,15 +120,15 @@ class TestNode(AsyncClient):
     ) -> Self:
         """Starts a node and the services, and waits until they are ready.
 
-        With `repeat_every_event`, each handler is called twice and its first outcome is
-        discarded, as after a crash. That reveals handlers that are not idempotent.
+        With `repeat_every_event`, each handler is called twice and its first outcome is discarded,
+        as after a crash. This exposes handlers that are not idempotent.
 
-        With `crash_after_each_step`, a handler ends whenever it has recorded a step, and its event
-        comes again without using an attempt. That reveals effects outside of steps. A workflow also
-        crashes once at each wait and at its end.
+        With `crash_after_each_step`, a handler is interrupted after each recorded step, and its
+        event is redelivered without using an attempt. This exposes side effects outside steps. A
+        workflow also crashes once at each wait and at its end.
 
-        `outbox` is the URL of a database for tests, with the tables of `tidings bridge outbox-sql`.
-        The node relays its outbox, after it has emptied those tables of the rows of earlier tests.
+        `outbox` is the URL of a test database, with the tables from `tidings bridge outbox-sql`.
+        The node clears any rows that earlier tests left in those tables, then relays the outbox.
         """
         async with AsyncExitStack() as stack:
             node = cls(await stack.enter_async_context(_serve(outbox)), repeat_every_event)
@@ -140,7 +141,7 @@ class TestNode(AsyncClient):
         return node
 
     async def start_services(self, *services: Runnable) -> None:
-        """Starts a further instance with these services, and waits until it is ready."""
+        """Starts another instance with these services, and waits until it is ready."""
         instance = Instance(*services, server=self.url, token="", ca_file="", drain_timeout=1)
         instance._http_port = None
         instance._repeats_every_event = self._repeats_every_event
@@ -166,7 +167,7 @@ class TestNode(AsyncClient):
         headers: Mapping[str, str] | None = None,
         timeout: Duration | None = None,
     ) -> _Reply:
-        """Asks like any client. An `AskTimeout` also names the problems that the node knows.
+        """Asks like any client. An `AskTimeout` also names any problems that the node reports.
 
         To test a timeout, start the ask with `asyncio.create_task`, call `advance`, and then await
         the task.
@@ -190,11 +191,12 @@ class TestNode(AsyncClient):
         days: float = 0,
         timeout: Duration = 100,
     ) -> None:
-        """Moves the clock, and waits for all timers, retries, deadlines and scheduled events.
+        """Advances the clock, and waits for all timers, retries, deadlines and scheduled events.
 
-        The clock moves only after the requests of all running calls of `ask` are stored.
+        The clock moves only after all in-flight calls to `ask` have stored their requests.
 
-        Raises `TimeoutError` with the open events if that takes more real time than `timeout`.
+        Raises `TimeoutError`, listing the unsettled events, if that takes more real time than
+        `timeout`.
         """
         ms = millis(seconds) + millis(timedelta(minutes=minutes, hours=hours, days=days))
         await self._wait_until_asks_are_stored()
@@ -204,7 +206,7 @@ class TestNode(AsyncClient):
             await asyncio.wrap_future(thread.call(asyncio.run, advancing))
 
     async def wait_until_settled(self) -> None:
-        """Waits until each event is settled, or waits for a later time."""
+        """Waits until every event is settled or not yet due."""
         await self.advance()
 
     async def published(self, model: type[_Event]) -> list[_Event]:
@@ -274,7 +276,7 @@ class TestNode(AsyncClient):
         self._step_probe.fail(name, times, during, error)
 
     def step_calls(self, name: str) -> int:
-        """How often the calls of the steps with this name have started. A replay does not count."""
+        """Returns how many times steps with this name were called. Replays do not count."""
         return self._step_probe.calls[name]
 
     async def _read_run(self, run: RunRef, timeout: Duration | None) -> RunResult:
@@ -330,12 +332,12 @@ class StartNode(Protocol):
         crash_after_each_step: bool = False,
         outbox: str | None = None,
     ) -> TestNode:
-        """Starts a node that ends with the test; see `TestNode.start`."""
+        """Starts a node that stops when the test ends; see `TestNode.start`."""
 
 
 @dataclass(slots=True)
 class RecordedAsk:
-    """An ask that a handler has made with a `TestCx`. `services` says whom each request asks."""
+    """An ask made through a `TestCx`. `services` lists each request's target service."""
 
     requests: list[Request[Any]] = field(default_factory=list)
     services: list[str] = field(default_factory=list)
@@ -345,7 +347,7 @@ class RecordedAsk:
 
 @dataclass(frozen=True, slots=True)
 class RecordedCancellation:
-    """A cancellation that a handler has made with a `TestCx`, of a key or of one event."""
+    """A cancellation of a key or a single event, made through a `TestCx`."""
 
     service: str
     key: str | None = None
@@ -357,33 +359,33 @@ class RecordedCancellation:
 def make_ticket(
     request_type: type[Request[_Reply]], *, deadline: datetime | None = None
 ) -> Ticket[_Reply]:
-    """A new ticket for the event or the state of a test. Without a `deadline`, it never expires."""
+    """Creates a ticket for a test's event or state. Without a `deadline`, it never expires."""
     suffix = f".{_ms_of(deadline)}" if deadline else ""
     return typed_ticket(reply_type_of(request_type), made_up_text() + suffix)
 
 
 class TestCx(Cx[State, Db]):
-    """A context with which a test calls a handler directly, without a node.
+    """A context for calling a handler directly in a test, without a node.
 
     Example:
         cx = TestCx(state=Order(), key="7")
         await requested(Requested(order_id="7"), cx)
         assert cx.timers == {"grace": timedelta(minutes=1)}
 
-    The maps are in memory, and `maps` fills them, as in `{OPEN: {"7": OpenOrder()}}`. For a handler
-    of answers, make its argument with `Answers([Answer(request, reply)], context=...)`.
+    The maps are in memory, and `maps` populates them, as in `{OPEN: {"7": OpenOrder()}}`. For an
+    answer handler, build the argument with `Answers([Answer(request, reply)], context=...)`.
 
-    `steps` has the results that earlier attempts have recorded, and a `Fatal` for a step that has
-    failed. So `TestCx(steps=cx.steps)` makes the context of the attempt after that of `cx`. Call a
-    `def` handler with steps from a `def` test, because in an event loop a step must be awaited.
+    `steps` holds the results recorded by earlier attempts, with a `Fatal` for each failed step, so
+    `TestCx(steps=cx.steps)` simulates the next attempt after `cx`. Call a `def` handler with steps
+    from a `def` test, because in an event loop a step must be awaited.
 
     If a step needs a retry or breaks a rule, the handler raises `tidings.Suspended`, whose
     `__cause__` is the error. The next attempt skips the backoff. With `cancelling`, the first
     unfinished step raises `StepCancelled`.
 
     Attributes:
-        cancellations: The cancellations that the handler has made. Each has succeeded.
-        asks: The asks that the handler has made.
+        cancellations: The cancellations that the handler made. All of them succeed.
+        asks: The asks that the handler made.
         replies: The first reply to each ticket that has not expired.
         emitted: The events that were emitted without a delay.
         scheduled: The other emitted events, each with its delay.
@@ -485,7 +487,7 @@ class TestCx(Cx[State, Db]):
         return ask
 
     def entries(self, map: Map[Name, Value]) -> dict[Name, Value]:
-        """All entries of a map, in their order."""
+        """Returns all of a map's entries, in order."""
         return dict(self.blocking_map(map).range())
 
     @property
@@ -513,11 +515,11 @@ class TestCx(Cx[State, Db]):
         return results
 
     def fail_step(self, name: str, *, error: Exception | None = None) -> None:
-        """Replaces this step's call by an error, by default a `ConnectionError`."""
+        """Replaces this step's call with an error, by default a `ConnectionError`."""
         self._memory.probe.fail(name, 1, None, error)
 
     def step_calls(self, name: str) -> int:
-        """1 if the call of this step has started, and 0 if it was replayed or not reached."""
+        """Returns 1 if this step's call started, or 0 if it was replayed or never reached."""
         return self._memory.probe.calls[name]
 
     @property
@@ -527,7 +529,7 @@ class TestCx(Cx[State, Db]):
         return (progress.done, progress.total, progress.message) if progress else None
 
     def interrupt(self) -> None:
-        """Ends the call as a cancellation does, so that `step` and `progress` raise."""
+        """Simulates a cancellation, so that `step` and `progress` raise."""
         self._has_ended = True
         if self._steps:
             self._steps.end()
@@ -611,7 +613,7 @@ async def _serve(outbox: str | None) -> AsyncIterator[str]:
     try:
         line = await asyncio.wait_for(node.stdout.readline(), _PROCESS_TIMEOUT)
         if not line:
-            raise ServiceError(f"`{binary} serve --test` has ended with code {await node.wait()}")
+            raise ServiceError(f"`{binary} serve --test` exited with code {await node.wait()}")
         yield json.loads(line)["url"]
     finally:
         node.stdin.close()

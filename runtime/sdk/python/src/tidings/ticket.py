@@ -1,4 +1,4 @@
-"""A ticket names an open request, so that a later handler can answer it."""
+"""A ticket is a reply token that lets a later handler answer an open request."""
 
 import re
 import secrets
@@ -24,27 +24,27 @@ _LAST_MS = 253_402_300_799_000
 
 
 class Ticket(str, Generic[_Reply]):
-    """The name of a request whose reply comes later. `Cx.ticket` makes it, for `Cx.reply_to`.
+    """A reply token for an open request. Create it with `Cx.ticket`, and pass it to `Cx.reply_to`.
 
     Example:
         class Placed(tidings.Event, topic="orders", type="order.placed.v1", key="order_id"):
             order_id: str
             ticket: tidings.Ticket[Receipt]
 
-    A ticket is a text, so it also fits into a state or a column. `Ticket[Receipt](text)` reads it
-    back, and raises `BadTicket` for any other text. It is no secret, because only the services that
-    it was made for can answer it.
+    A ticket is a string, so you can also store it in state or a database column.
+    `Ticket[Receipt](text)` parses it, and raises `BadTicket` if it is invalid. It is not a secret,
+    because only the services that it was created for can answer it.
     """
 
     def __new__(cls, text: str) -> Self:
-        """Checks the text."""
+        """Validates the string."""
         if text != VOID and not _is_intact(text):
-            raise BadTicket("the text is not a ticket, or was changed on its way")
+            raise BadTicket("the string is not a ticket, or was modified in transit")
         return super().__new__(cls, text)
 
     @property
     def deadline(self) -> datetime | None:
-        """When the request expires. It is `None` if nobody has asked."""
+        """When the request expires, or `None` if nobody asked."""
         _, _, *deadline = self.split(".")
         if not deadline:
             return None

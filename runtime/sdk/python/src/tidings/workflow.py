@@ -82,12 +82,12 @@ class Workflow(_Context, Generic[State]):
     """The context of an `async def` workflow; see `Service.workflow`.
 
     A waiting run holds no worker. `sleep`, `receive` and the asks commit the run's journal and end
-    the call. When the wait is over, the function runs again from its top, and each operation that
+    the call. When the wait is over, the function runs again from the top, and each operation that
     has finished returns its recorded result. That leads to three rules:
 
     - Every operation needs a name of 1 to 128 bytes that is unique within the run, such as
       `f"charge {month}"`. A deploy can add, remove and reorder steps; see `patched` for waits.
-    - Code between operations runs many times. Put effects into `step` or `once`, and use `now`,
+    - Code between operations runs many times. Put side effects in `step` or `once`, and use `now`,
       `random` and `uuid` instead of the standard library.
     - Steps can run concurrently, but a wait must be the only running operation. Use its `timeout`
       option: `asyncio.timeout` and `asyncio.sleep` are not durable.
@@ -164,7 +164,7 @@ class Workflow(_Context, Generic[State]):
         return self._activation.sleep(name, duration)
 
     def sleep_until(self, name: str, time: datetime) -> _Async[None]:
-        """Waits until a time, which needs a time zone."""
+        """Waits until a timezone-aware time."""
         return self._activation.sleep(name, time)
 
     @overload
@@ -254,8 +254,8 @@ class Workflow(_Context, Generic[State]):
         """Sends requests concurrently, and returns their replies in order.
 
         It waits for all answers, and then raises the first `AskFailed`, if any; see `ask`. The
-        requests can have 1 MiB together. Every replay must list them in the same order, so sort
-        a set first.
+        requests may total 1 MiB. Every replay must list them in the same order, so sort a set
+        first.
         """
         return self._activation.ask(name, name_of_service(service), requests, timeout, _all_replies)
 
@@ -297,8 +297,8 @@ class Workflow(_Context, Generic[State]):
         may be async. Its changes commit exactly once, with the next wait or the run's end. Until
         then a retry calls it again, so it must depend only on the state and on recorded values.
 
-        It cannot contain or run beside steps and waits, and the workflow cannot catch its errors.
-        `returns` works as in `Cx.step`.
+        It cannot contain or run concurrently with steps and waits, and the workflow cannot catch
+        its errors. `returns` works as in `Cx.step`.
         """
         return self._activation.once(name, change, returns)
 
@@ -313,7 +313,7 @@ class Workflow(_Context, Generic[State]):
     ) -> _Async[None]:
         """Publishes an event with the next wait or the run's end.
 
-        The options are those of `Cx.emit`.
+        Takes the same options as `Cx.emit`.
         """
         emit = partial(Cx.emit, event=event, delay=delay, id=id, headers=headers)
         return self._activation.once(name, emit, Any, uses_state=False)
@@ -334,7 +334,7 @@ class Workflow(_Context, Generic[State]):
         return id
 
     def patched(self, name: str) -> _Async[bool]:
-        """Returns `False` in runs that passed this place before it existed.
+        """Returns `False` in runs that passed this point before it existed.
 
         Example:
             if await wf.patched("cooling-off"):
@@ -408,7 +408,7 @@ class BlockingWorkflow(_Context, Generic[State]):
         complete(self._activation.sleep(name, duration))
 
     def sleep_until(self, name: str, time: datetime) -> None:
-        """Waits until a time, which needs a time zone."""
+        """Waits until a timezone-aware time."""
         complete(self._activation.sleep(name, time))
 
     @overload
@@ -530,7 +530,7 @@ class BlockingWorkflow(_Context, Generic[State]):
         return id
 
     def patched(self, name: str) -> bool:
-        """Returns `False` in runs that passed this place before it existed; see `Workflow`."""
+        """Returns `False` in runs that passed this point before it existed; see `Workflow`."""
         is_new: bool = self._activation.value(name, self._activation.is_past_history, bool)
         return is_new
 

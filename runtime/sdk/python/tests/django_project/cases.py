@@ -91,9 +91,9 @@ class Outbox(TransactionTestCase):
             self.assertEqual(sorted(texts(node.published(Done))), expected)
             self.assertEqual([it.order for it in node.published(Ordered)], ["7"])
 
-            with self.assertRaisesRegex(tidings.TransactionError, "in no `transaction.atomic"):
+            with self.assertRaisesRegex(tidings.TransactionError, "outside `transaction.atomic"):
                 client.publish(Done(), within=connection)
-            with self.assertRaisesRegex(tidings.TransactionError, "in no `transaction.atomic"):
+            with self.assertRaisesRegex(tidings.TransactionError, "outside `transaction.atomic"):
                 publish_async(Done(), within=connection)
             with self.assertRaisesRegex(tidings.TransactionError, "takes django.db.connection"):
                 client.publish(Done(), within=transaction.atomic())
@@ -215,8 +215,8 @@ class Inbox(TransactionTestCase):
                     raise tidings.Skip
 
         errors = {
-            "caught": "has caught an SQL error",
-            "caught sql": "has caught an SQL error",
+            "caught": "handler caught an SQL error",
+            "caught sql": "handler caught an SQL error",
             "commit": "forbidden",
             "sql commit": "has ended",
             "sql rollback": "has ended",

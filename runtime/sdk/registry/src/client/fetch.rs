@@ -54,7 +54,9 @@ pub(super) async fn source(http: &Http, id: SchemaId) -> Result<Option<Source>, 
         None | Some("AVRO") => Format::Avro,
         Some("PROTOBUF") => Format::Protobuf,
         Some("JSON") => Format::JsonSchema,
-        Some(other) => return Err(undecodable(None, format!("{other} is no known format")).into()),
+        Some(other) => {
+            return Err(undecodable(None, format!("{other} is not a known format")).into());
+        }
     };
     // JSON can be read without its schema.
     let references = document.references.filter(|_| format != Format::JsonSchema);

@@ -126,7 +126,7 @@ impl Http {
 
     fn describe(&self, error: reqwest::Error) -> Unavailable {
         if error.is_timeout() {
-            return self.unavailable(format!("has not answered within {:?}", self.timeout));
+            return self.unavailable(format!("did not answer within {:?}", self.timeout));
         }
         self.unavailable(format!("cannot be reached: {}", causes(error)))
     }

@@ -35,7 +35,7 @@ pub(super) fn read(
         MessageIndexes::Unknown => {
             return Err(Fault::new(format!(
                 "its message indexes {indexes:?} name {} if map entries count, as in Python, and {} if \
-                 they do not, as in JavaScript; set `protobuf_indexes` to the way of the producers",
+                 they do not, as in JavaScript; set `protobuf_indexes` to match the producers",
                 name(with_entries.as_ref()),
                 name(without_entries.as_ref()),
             )));

@@ -66,7 +66,7 @@ async fn a_silent_or_absent_registry_waits_and_shows_no_password() {
     let impatient = Settings { timeout: Duration::from_millis(50), ..settings.clone() };
     assert_eq!(
         reason_to_wait(&Registry::new(impatient).unwrap(), 1).await,
-        format!("the schema registry at http://{address} has not answered within 50ms")
+        format!("the schema registry at http://{address} did not answer within 50ms")
     );
 
     // Nothing listens on the first port.

@@ -8,9 +8,9 @@ use super::{Cx, StateCx};
 use crate::publish::Request;
 
 impl StateCx {
-    /// Asks the service with this [name](crate::service::Service::NAME) if, and only if, this handler call succeeds.
-    /// No worker waits: the answer returns to this key as an event, for the handler that takes
-    /// [`Answers`](crate::answers::Answers) of `R`. Other events of the key are handled meanwhile.
+    /// Sends a request to the service with this [name](crate::service::Service::NAME) if, and only if, this handler
+    /// call succeeds. No worker waits: the answer returns to this key as an event, for the handler that takes
+    /// [`Answers`](crate::answers::Answers) of `R`. The key keeps handling other events in the meantime.
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -26,21 +26,22 @@ impl StateCx {
     /// ```
     ///
     /// Each request is [emitted](Cx::emit) like any event. After `timeout`, which is at most 90 days, the missing
-    /// answers count as timeouts. If the service does not read the topic of the request, the attempt fails.
+    /// answers count as timeouts. If the service does not subscribe to the request's topic, the attempt fails.
     ///
-    /// The handled event becomes a dead letter in the cases of `emit`, and in these:
-    /// - No handler in the plan takes the answers to all types of the ask, or one call makes more than 1,000 asks.
-    /// - A request [has an id](crate::event::Event::with_id).
-    /// - A broker stores the topic of a request.
+    /// The handled event becomes a dead letter in the same cases as for `emit`, and also if:
+    /// - No handler in the plan takes the answers to all of the ask's request types, or one call makes more than 1,000
+    ///   asks.
+    /// - A request [has an ID](crate::event::Event::with_id).
+    /// - The request's topic is stored in an external broker.
     pub fn ask<R: Request>(&mut self, service: &str, request: R, timeout: Duration) -> Ask<'_> {
         self.ask_all(service, [request], timeout)
     }
 
-    /// As [`ask`](Self::ask), with many requests whose answers return as one event. Without requests, that event comes
-    /// at once.
+    /// Scatter-gather: like [`ask`](Self::ask), but sends many requests, whose answers return as one event. If there
+    /// are no requests, that event arrives immediately.
     ///
-    /// The keys and payloads of the requests count towards the 1 MiB that one call may emit. Once the call has emitted
-    /// 128 KiB, its further requests enter their topics after the commit, and so after its other events.
+    /// The requests' keys and payloads count toward the 1 MiB that one call may emit. Once the call has emitted
+    /// 128 KiB, its remaining requests are published after the commit, and so after its other events.
     pub fn ask_all<R: Request>(
         &mut self,
         service: &str,
@@ -53,7 +54,7 @@ impl StateCx {
     }
 }
 
-/// An ask that a handler has [begun](StateCx::ask), to which it can add requests and a context.
+/// An ask that a handler has [started](StateCx::ask). You can add more requests and a context to it.
 #[derive(Debug)]
 pub struct Ask<'a> {
     cx: &'a mut Cx,

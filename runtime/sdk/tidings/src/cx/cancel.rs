@@ -10,8 +10,9 @@ use crate::publish::Position;
 use crate::publish::cancel::{id_target, key_target, offset_target};
 
 impl Cx {
-    /// As [`Publisher::cancel_key`](crate::publish::Publisher::cancel_key), but the event of this handler stays. So a
-    /// handler can cancel the later events of its own key. It then first waits until the earlier ones are committed.
+    /// Like [`Publisher::cancel_key`](crate::publish::Publisher::cancel_key), but spares the event being handled, so a
+    /// handler can cancel the later events of its own key. In that case, it first waits until the earlier ones are
+    /// committed.
     ///
     /// Unlike [`emit`](Self::emit), it acts at once, and stays in effect if the handler fails afterwards.
     ///
@@ -39,8 +40,8 @@ impl Cx {
         }
     }
 
-    /// As [`Publisher::cancel_event`](crate::publish::Publisher::cancel_event), and at once. For the event of this handler
-    /// it does nothing.
+    /// Like [`Publisher::cancel_event`](crate::publish::Publisher::cancel_event), and takes effect immediately. It does
+    /// nothing for the event being handled.
     ///
     /// # Errors
     /// See [`CancelError`].
@@ -52,7 +53,7 @@ impl Cx {
         self.cancel_target(service, offset_target(event.into()))
     }
 
-    /// As [`cancel_event`](Self::cancel_event), for the newest event of `topic` with this id.
+    /// Like [`cancel_event`](Self::cancel_event), for the newest event in `topic` with this ID.
     ///
     /// # Errors
     /// See [`CancelError`].

@@ -17,14 +17,14 @@ use crate::map::{Map, MapHandle};
 pub trait HasState {}
 
 #[diagnostic::on_unimplemented(
-    message = "a plain `Cx` cannot ask, because answers return to a key with a state",
+    message = "a plain `Cx` cannot ask, because answers return to a stateful key",
     label = "this needs `cx: &mut StateCx`",
     note = "write `async fn name(&mut self, state: &mut State, event: E, cx: &mut StateCx) -> Handled`, and implement `Stateful`"
 )]
 pub trait CanAsk {}
 
 #[diagnostic::on_unimplemented(
-    message = "a plain `Cx` has no maps, because a map belongs to a key with a state",
+    message = "a plain `Cx` has no maps, because a map belongs to a stateful key",
     label = "this needs `cx: &mut StateCx`",
     note = "write `async fn name(&mut self, state: &mut State, event: E, cx: &mut StateCx) -> Handled`, and implement `Stateful`",
     note = "a service that keeps only maps has `type State = ();`"
@@ -34,7 +34,7 @@ pub trait HasMaps {}
 #[diagnostic::on_unimplemented(
     message = "a plain `Cx` has no database",
     label = "this needs `cx: &mut DbCx`",
-    note = "take `cx: &mut DbCx`, and call `plan.database`; both need the feature `postgres` of tidings"
+    note = "take `cx: &mut DbCx`, and call `plan.database`; both need the `postgres` feature of tidings"
 )]
 pub trait HasDatabase {}
 

@@ -5,10 +5,10 @@ use tidings_actors::delivery::progress::ProgressReporter;
 use crate::cx::Cx;
 
 impl Cx {
-    /// Tells operators that `done` of `total` units of this call's work are done.
+    /// Reports progress to operators: `done` out of `total` units of work.
     ///
     /// `tidings service work`, `tidings event show` and the dashboard show it within about a second. It is cheap and is
-    /// not stored, so a retry starts without it. It does not extend the timeout of the handler.
+    /// not stored, so a retry starts without it. It does not extend the handler's timeout.
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -25,9 +25,9 @@ impl Cx {
         self.progress_reporter().set_progress(done, total);
     }
 
-    /// Tells operators what this call is doing, beside the numbers of [`progress`](Self::progress).
+    /// Tells operators what this call is doing, alongside the numbers from [`progress`](Self::progress).
     ///
-    /// The text is cut at 256 bytes. Only the roles that may read the errors of the service see it.
+    /// The text is truncated to 256 bytes. Only roles that may read the service's errors can see it.
     pub fn progress_message(&self, text: impl Into<String>) {
         self.progress_reporter().set_message(text.into());
     }

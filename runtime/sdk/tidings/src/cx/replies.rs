@@ -11,16 +11,16 @@ use crate::reply::{ReplyStatus, Ticket};
 use crate::returned::LazyReply;
 
 impl Cx {
-    /// The ticket of the handled request, which only this service may answer. If the handler returns it, the request
-    /// stays open until a handler [answers](Self::reply_to) it.
+    /// Returns a ticket (a reply token) for the current request, which only this service may answer. If the handler
+    /// returns the ticket, the request stays open until a handler [answers](Self::reply_to) it.
     ///
-    /// The request expires `within` after it was sent, and at the latest after 90 days. So each attempt gets an equal
-    /// ticket. If nobody has asked this service, or in a reaction to a dead letter, the ticket is [void](Ticket::is_void).
+    /// The request expires `within` after it was sent, or after 90 days at most, so every attempt gets the same ticket.
+    /// If nobody asked this service, or in a dead-letter reaction, the ticket is [void](Ticket::is_void).
     pub fn ticket<T>(&mut self, within: Duration) -> Ticket<T> {
         self.ticket_for(std::iter::empty::<&str>(), within)
     }
 
-    /// As [`ticket`](Self::ticket), for a request that the services with these [names](crate::service::Service::NAME)
+    /// Like [`ticket`](Self::ticket), for a request that the services with these [names](crate::service::Service::NAME)
     /// may answer too. See [the example](crate::reply).
     ///
     /// The handled event becomes a dead letter if a name is invalid, or if there are more than eight names.
@@ -32,8 +32,8 @@ impl Cx {
         Ticket::new(self.emitted.ticket(services, within, &self.metadata, &self.context))
     }
 
-    /// Answers the request of a ticket if, and only if, this handler call succeeds. The reply is committed together
-    /// with the ack, or with the dead letter in a reaction. The first answer counts, and later ones do nothing.
+    /// Answers a ticket's request if, and only if, this handler call succeeds. The reply is committed together with the
+    /// ack, or with the dead letter in a reaction. The first answer wins, and later ones are ignored.
     ///
     /// If the ticket does not name this service, each attempt fails until the request has ended. The handled event becomes a dead letter if the
     /// reply cannot be encoded as JSON or exceeds 64 KiB.

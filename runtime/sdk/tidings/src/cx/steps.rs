@@ -14,12 +14,12 @@ use crate::step::replay::Replay;
 use crate::step::run::{PlannedStep, StepFn, StepOptions, encode};
 
 impl Cx {
-    /// Runs a call and commits its result, unless an earlier attempt of this event has done so. Returns the recorded
+    /// Runs a call and commits its result, unless an earlier attempt at this event already did. Returns the recorded
     /// result, decoded from JSON. See [the rules and more examples](crate::step).
     ///
-    /// `call` gets an idempotency key of 32 hex digits, which derives from the service, the event and `name`. It can
-    /// borrow from the handler, and can fail with any error that `?` takes. It is an `Fn`, because a later attempt
-    /// would lack any change that it made to the state or to the handler's variables.
+    /// `call` receives an idempotency key of 32 hex digits, derived from the service, the event and `name`. It can
+    /// borrow from the handler, and can fail with any error that `?` accepts. It is an `Fn`, because any change that it
+    /// made to the state or to the handler's variables would be missing in a later attempt.
     ///
     /// ```
     /// # use tidings::prelude::*;

@@ -14,18 +14,18 @@ use crate::map::raw::RawMap;
 use crate::map::{Map, UnreadableEntry};
 use crate::stored::Encoded;
 
-/// One map of the handled key, from [`StateCx::map`](crate::cx::StateCx::map).
+/// One of the current key's maps, from [`StateCx::map`](crate::cx::StateCx::map).
 ///
-/// Its writes need no read, and are committed with the state if, and only if, the handler call succeeds. Its reads see
+/// Writes don't require a read, and are committed with the state if, and only if, the handler call succeeds. Reads see
 /// these writes, and those of all earlier events of the key.
 ///
 /// # Errors
-/// A read fails in two cases. Both end the call without using an attempt, whatever the handler does with the error:
+/// A read fails in two cases. Both end the call without using up an attempt, even if the handler ignores the error:
 /// - The entries cannot be read now, or an operator has removed them meanwhile. The event is retried.
 /// - An entry has a newer version or cannot be decoded. The key waits for a deploy that can read it.
 ///
 /// # Panics
-/// Each method panics once the handler call that has opened the map has ended.
+/// Each method panics once the handler call that opened the map has ended.
 #[derive(Debug)]
 pub struct MapHandle<K, V> {
     pub(crate) map: Map<K, V>,
@@ -33,13 +33,13 @@ pub struct MapHandle<K, V> {
 }
 
 impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> {
-    /// Sets the value of a name. If this call has read the entry, the fields that `V` does not know are kept.
+    /// Inserts or replaces an entry. If this call has read the entry, the fields that `V` does not know are kept.
     ///
     /// The handled event becomes a dead letter, or [pauses its key](crate::handler::HandlerExt::on_max_attempts), in
     /// these cases:
     /// - The value exceeds 256 KiB as JSON, or its type decodes that JSON as another value or not at all.
     /// - The name exceeds 1 KiB, or the key would have more than 16 maps.
-    /// - The state, the written entries and the emitted events of the call exceed 1 MiB together.
+    /// - The state, the written entries and the emitted events of the call exceed 1 MiB in total.
     pub fn insert(&mut self, name: impl AsName<K>, value: &V) {
         forbid_in_step("a map");
         let map = self.map.name;
@@ -73,7 +73,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
         });
     }
 
-    /// Removes all entries, however many they are.
+    /// Removes all entries, however many there are.
     pub fn clear(&mut self) {
         forbid_in_step("a map");
         self.raw.entries.with(|work| {
@@ -82,7 +82,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
         });
     }
 
-    /// The value of a name. To change it, [`insert`](Self::insert) it again.
+    /// Returns an entry's value. To change it, [`insert`](Self::insert) it again.
     ///
     /// # Errors
     /// See [`MapHandle`].
@@ -113,7 +113,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
         MapRange::between(self.clone(), &names)
     }
 
-    /// The entries whose names begin with a text, or with the first parts of a tuple.
+    /// The entries whose names begin with a string, or with the first parts of a tuple.
     pub fn prefix(&self, prefix: impl NamePrefix<K>) -> MapRange<Self, K> {
         MapRange::with_prefix(self.clone(), &prefix)
     }

@@ -21,7 +21,7 @@ pub trait Name: AsName<Self> + Sized + Send + 'static {
 }
 
 /// A value that stands for a name of the type `K`, as `&str` does for `String`.
-#[diagnostic::on_unimplemented(message = "the names of this map are `{K}`, and not `{Self}`")]
+#[diagnostic::on_unimplemented(message = "this map's entry names are `{K}`, not `{Self}`")]
 pub trait AsName<K> {
     /// The text that is stored.
     fn to_name(&self) -> String;

@@ -11,7 +11,7 @@ use crate::map::name::{AsName, NamePrefix};
 
 /// Consecutive entries of the map `M`, whose names have the type `K`. Awaiting it gives a `Vec` of names and values.
 ///
-/// Without a [`limit`](Self::limit) it has all entries of its range, however many reads that takes.
+/// Without a [`limit`](Self::limit) it returns every entry in the range, however many reads that takes.
 #[derive(Debug)]
 #[must_use = "a range reads nothing until it is awaited"]
 pub struct MapRange<M, K> {
@@ -21,12 +21,12 @@ pub struct MapRange<M, K> {
 }
 
 /// A range of names of the type `K`, such as `..`, `"a".."b"` or `7..=9`.
-#[diagnostic::on_unimplemented(message = "`{Self}` is no range of names of the type `{K}`")]
+#[diagnostic::on_unimplemented(message = "`{Self}` is not a range of names of type `{K}`")]
 pub trait NameBounds<K> {
-    /// The stored text of its start.
+    /// The start bound, as a stored string.
     fn start_name(&self) -> Bound<String>;
 
-    /// The stored text of its end.
+    /// The end bound, as a stored string.
     fn end_name(&self) -> Bound<String>;
 }
 
@@ -55,7 +55,7 @@ impl<M, K> MapRange<M, K> {
         self
     }
 
-    /// Begins with the greatest name, and goes backwards.
+    /// Iterates in reverse, starting from the greatest name.
     pub fn rev(mut self) -> Self {
         self.range.is_reversed = true;
         self

@@ -58,7 +58,7 @@ impl HttpClient for CollectorClient {
         runtime.shutdown_background();
         let error = match &result {
             Ok(response) if response.status().is_success() => None,
-            Ok(response) => Some(format!("the collector answers {}", response.status())),
+            Ok(response) => Some(format!("the collector responded with {}", response.status())),
             Err(error) => {
                 Some(format!("the collector cannot be reached: {}", root_cause(&**error)))
             }

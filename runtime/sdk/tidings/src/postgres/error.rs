@@ -6,31 +6,31 @@ use tokio_postgres::error::SqlState;
 
 use crate::publish::PublishError;
 
-/// Why PostgreSQL cannot be used. The text never has the password.
+/// Why PostgreSQL cannot be used. The message never contains the password.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The URL, or a file that it names, is not valid.
     #[error("the URL of PostgreSQL is not valid: {0}")]
     Url(String),
-    /// The server has refused the connection, or has not answered in time.
+    /// The server refused the connection, or did not respond in time.
     #[error("cannot connect to PostgreSQL at {address}: {reason}")]
     Connect {
         /// The address of the database, as `host:port/database`.
         address: String,
-        /// Why the connection has failed, with the message of the server if there is one.
+        /// Why the connection failed, with the server's message if there is one.
         reason: String,
     },
     /// The event cannot be encoded, or exceeds a limit.
     #[error(transparent)]
     Event(#[from] PublishError),
-    /// The insert into the outbox has failed.
+    /// The insert into the outbox failed.
     #[error("cannot insert the event into tidings.outbox: {}", describe_own(.0))]
     Outbox(#[source] tokio_postgres::Error),
 }
 
-/// The error in one line, with the message and the SQLSTATE of the server, or else with all its causes.
-/// The error's own text is as short as "db error".
+/// Formats the error on one line, with the server's message and SQLSTATE, or else with all its causes. The error's own
+/// message can be as short as "db error".
 pub fn describe(error: &tokio_postgres::Error) -> String {
     if let Some(error) = error.as_db_error() {
         let detail = error.detail().map(|it| format!(": {}", it.replace('\n', " ")));

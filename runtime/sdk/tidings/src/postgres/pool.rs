@@ -27,12 +27,12 @@ pub struct Postgres {
     pub(super) isolation: Option<Isolation>,
 }
 
-/// The isolation level of the transactions of handlers.
+/// The isolation level for handler transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Isolation {
-    /// Each statement sees the commits before its start.
+    /// Each statement sees everything committed before it started.
     ReadCommitted,
-    /// All statements see the commits before the start of the handler.
+    /// All statements see everything committed before the handler started.
     RepeatableRead,
     /// The handlers have the same effect as if they ran one after the other.
     Serializable,
@@ -62,14 +62,14 @@ impl Postgres {
     }
 
     /// Sets the size of the pool. Each running handler holds one connection, and its wait for a
-    /// connection counts towards its timeout.
+    /// connection counts toward its timeout.
     #[must_use]
     pub fn connections(self, n_max: usize) -> Self {
         self.pool.resize(n_max);
         Self { workers: None, ..self }
     }
 
-    /// Sets the isolation level for handlers. Default: the setting `default_transaction_isolation` of the database.
+    /// Sets the isolation level for handlers. Default: the `default_transaction_isolation` setting of the database.
     #[must_use]
     pub const fn isolation(mut self, isolation: Isolation) -> Self {
         self.isolation = Some(isolation);

@@ -9,12 +9,12 @@ use crate::outbox::OutboxRow;
 use crate::publish::Publisher;
 
 impl Publisher {
-    /// Publishes an event if, and only if, your transaction commits. Returns the id of the event.
+    /// Publishes an event if, and only if, your transaction commits. Returns the ID of the event.
     ///
-    /// It inserts a row into the outbox, from which the relay of the nodes publishes it once, and in order per key.
-    /// So it also works while the nodes are down. A handler uses [`Cx::emit`](crate::cx::Cx::emit) instead.
+    /// It inserts a row into the outbox, from which the nodes' relay publishes it once, and in order per key. So it
+    /// also works while the nodes are down. A handler uses [`Cx::emit`](crate::cx::Cx::emit) instead.
     ///
-    /// The relay drops a row that repeats both the [id](Event::with_id) and the content of a recent event.
+    /// The relay drops a row that repeats both the [ID](Event::with_id) and the payload of a recent event.
     ///
     /// # Errors
     /// - [`Error::Event`] if the event cannot be encoded, or exceeds a limit.

@@ -49,8 +49,8 @@ const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// # fn plan(plan: Plan<Booking>) -> Plan<Booking> { plan.on(Booking::requested) }
 /// ```
 ///
-/// The reply is committed together with the ack, so to refuse a request, return a value that says so. It is encoded
-/// only if somebody has asked the handler's service. The event then becomes a dead letter if the reply cannot be
+/// The reply is committed together with the ack, so to reject a request, return a value that says so. The reply is
+/// encoded only if somebody asked the handler's service. The event then becomes a dead letter if the reply cannot be
 /// encoded as JSON, or exceeds 64 KiB. A handler can also [reply later](crate::reply).
 #[diagnostic::on_unimplemented(
     message = "`{Self}` has no reply type",
@@ -62,19 +62,19 @@ impl<R: Request> Request for WithId<R> {}
 
 impl<R: Request> Request for WithHeaders<R> {}
 
-/// Why [`Publisher::ask`] has no reply to return. If the error has an `id`, the event is stored.
+/// Why [`Publisher::ask`] did not return a reply. If the error has an `id`, the event is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum AskError {
-    /// A handler has called `ask` or `wait_for_reply`. Nothing was published.
+    /// A handler called `ask` or `wait_for_reply`. Nothing was published.
     #[error(
-        "a handler cannot ask {service}: two services that wait for each other would stop; use `cx.ask`, whose answer returns as an event"
+        "a handler cannot ask {service}: two services waiting for each other would deadlock; use `cx.ask`, whose answer returns as an event"
     )]
     AskedByHandler {
         /// The service that was asked.
         service: String,
     },
-    /// The service does not exist, or does not read the topic. Nothing was published.
+    /// The service does not exist, or does not subscribe to the topic. Nothing was published.
     #[error("no service {service} reads the topic {topic}; nothing was stored")]
     NotSubscribed {
         /// The service that was asked.
@@ -82,7 +82,7 @@ pub enum AskError {
         /// Topic of the event.
         topic: &'static str,
     },
-    /// Another broker stores the topic, and cannot commit a reply with an ack. Nothing was published.
+    /// An external broker stores the topic, and cannot commit a reply with an ack. Nothing was published.
     #[error(
         "{service} cannot reply, because a broker stores the topic {topic}; nothing was stored"
     )]
@@ -92,8 +92,8 @@ pub enum AskError {
         /// Topic of the event.
         topic: &'static str,
     },
-    /// Until the timeout, the open requests of this credential have filled its quota of the cluster's memory for
-    /// requests. Nothing was published, and a later try can succeed.
+    /// This credential's quota for open requests stayed full until the timeout. Nothing was published, and a retry may
+    /// succeed.
     #[error("{service} cannot be asked: {}", Refused::TooManyOpenRequests)]
     TooManyOpenRequests {
         /// The service that was asked.
@@ -102,44 +102,44 @@ pub enum AskError {
     /// The event could not be published. [`PublishError::retry`] tells whether it may have been stored.
     #[error(transparent)]
     Publish(#[from] PublishError),
-    /// The event will still be handled. [`Publisher::wait_for_reply`] waits longer.
+    /// The wait timed out, but the event will still be handled. Use [`Publisher::wait_for_reply`] to wait longer.
     #[error(
-        "the event {id} is stored at offset {offset}, but {service} has not answered within {timeout:?}"
+        "the event {id} is stored at offset {offset}, but {service} did not answer within {timeout:?}"
     )]
     Timeout {
         /// The service that was asked.
         service: String,
-        /// Id of the stored event.
+        /// ID of the stored event.
         id: EventId,
         /// Offset of the stored event.
         offset: Offset,
-        /// The time that the caller has allowed.
+        /// The caller's timeout.
         timeout: Duration,
     },
-    /// The handler only watches the request, or has skipped the event, or the service has no handler for its type.
-    #[error("{service} has settled the event {id} without a reply")]
+    /// The handler only observes the request, or skipped the event, or the service has no handler for its type.
+    #[error("{service} settled the event {id} without a reply")]
     NoReply {
         /// The service that was asked.
         service: String,
-        /// Id of the stored event.
+        /// ID of the stored event.
         id: EventId,
     },
-    /// The event has become a dead letter.
-    #[error("{service} has given up the event {id}: {message}")]
+    /// The event was dead-lettered.
+    #[error("{service} gave up on the event {id}: {message}")]
     DeadLetter {
         /// The service that was asked.
         service: String,
-        /// Id of the stored event.
+        /// ID of the stored event.
         id: EventId,
-        /// The last error of its handler.
+        /// The handler's last error.
         message: String,
     },
-    /// The handler has taken a [ticket](crate::reply::Ticket), and nobody has answered it before its deadline.
-    #[error("{service} has put off the reply to the event {id}, and its ticket has expired")]
+    /// The handler took a [ticket](crate::reply::Ticket), and nobody answered it before its deadline.
+    #[error("{service} deferred its reply to the event {id}, and the ticket expired")]
     Expired {
         /// The service that was asked.
         service: String,
-        /// Id of the stored event.
+        /// ID of the stored event.
         id: EventId,
     },
     /// The workflow run that the event started or signalled failed.
@@ -157,28 +157,28 @@ pub enum AskError {
     Cancelled {
         /// The service that was asked.
         service: String,
-        /// Id of the stored event.
+        /// ID of the stored event.
         id: EventId,
     },
     /// The cluster has no answer for this caller, and will not get one.
     #[error(
         "the event {id} is stored, but its answer is no longer kept, {service} has left the topic, or the first \
-         event with this id was no request of this caller to that service"
+         event with this ID was not a request from this caller to that service"
     )]
     Unavailable {
         /// The service that was asked.
         service: String,
-        /// Id of the stored event.
+        /// ID of the stored event.
         id: EventId,
     },
-    /// The handler has succeeded, but its reply is not a valid [`Event::Reply`].
+    /// The handler succeeded, but its reply is not a valid [`Event::Reply`].
     #[error("the reply of {service} to the event {id}: {source}")]
     Undecodable {
         /// The service that was asked.
         service: String,
-        /// Id of the stored event.
+        /// ID of the stored event.
         id: EventId,
-        /// Error of the codec.
+        /// The codec's error.
         source: DecodeError,
     },
 }
@@ -203,8 +203,8 @@ impl RawReply {
 
 impl Publisher {
     /// Publishes an event, and returns the [reply](Request) of the service with this
-    /// [`NAME`](crate::service::Service::NAME). The reply is committed with the ack, the state and the emitted
-    /// events of its handler.
+    /// [`NAME`](crate::service::Service::NAME). The reply is committed together with the handler's ack, state and
+    /// emitted events.
     ///
     /// ```no_run
     /// # use tidings::prelude::*;
@@ -218,9 +218,9 @@ impl Publisher {
     /// # }
     /// ```
     ///
-    /// A repeat [with the same id](Event::with_id) is not handled again, and gets the same answer, until ten minutes
-    /// after that answer. `docs/recipes/replies.md` has the limits. `timeout` covers the wait for the reply, and before
-    /// that the wait for room among the open requests, but not the publish itself. A
+    /// A repeated request [with the same ID](Event::with_id) is not handled again, and gets the same answer for ten
+    /// minutes after that answer was given. See `docs/recipes/replies.md` for the limits. `timeout` covers waiting for
+    /// open-request quota and then for the reply, but not the publish itself. A
     /// [broadcast](crate::plan::Plan::broadcast) service is asked in this process.
     ///
     /// # Errors
@@ -291,8 +291,8 @@ impl Publisher {
         self.reply_to(request, service, id.clone(), timeout).await
     }
 
-    /// Waits for the reply to a stored request of the type `R`, and publishes nothing. `id` and `offset` come from
-    /// [`AskError::Timeout`], also in another process with the same credential.
+    /// Waits for the reply to a stored request of type `R`, without publishing anything. `id` and `offset` come from
+    /// [`AskError::Timeout`], and also work in another process with the same credential.
     ///
     /// ```no_run
     /// # use tidings::prelude::*;
@@ -311,7 +311,7 @@ impl Publisher {
     /// ```
     ///
     /// # Errors
-    /// The errors of [`ask`](Self::ask) for a stored event. [`AskError::Unavailable`] if the answer is no longer
+    /// The same errors as [`ask`](Self::ask) for a stored event. [`AskError::Unavailable`] if the answer is no longer
     /// kept, or if another event has this offset.
     pub async fn wait_for_reply<R: Request>(
         &self,

@@ -9,7 +9,7 @@ use super::{Position, Publisher};
 
 impl Publisher {
     /// Cancels an event in the service with this [`NAME`](crate::service::Service::NAME), whose handler must be
-    /// [`cancellable`](crate::handler::HandlerExt::cancellable). Other services still get the event.
+    /// [`cancellable`](crate::handler::HandlerExt::cancellable). Other services still receive the event.
     ///
     /// ```no_run
     /// # use tidings::prelude::*;
@@ -25,15 +25,15 @@ impl Publisher {
     /// # }
     /// ```
     ///
-    /// A waiting event never starts, and a running handler is dropped at an await point. The state, the emitted events and
-    /// the reply of a cancelled event are never committed, but the effects of its handler on other systems stay. A repeat
-    /// has the same outcome while the event is among the latest 1,000 cancellations of the service.
+    /// A waiting event never starts, and a running handler is dropped at an await point. A cancelled event's state
+    /// changes, emitted events and reply are never committed, but its side effects on other systems remain. Repeating
+    /// the call returns the same outcome while the event is among the service's latest 1,000 cancellations.
     ///
     /// An event with recorded steps is delivered again, so that its handler can compensate: its next step fails as
-    /// cancelled. The outcome is then `Cancelling`, and only an operator can force the end.
+    /// cancelled. The outcome is then `Cancelling`, and only an operator can force it to finish.
     ///
     /// # Errors
-    /// See [`CancelError`]. The credential of an instance must allow it to publish the event, or to run that service.
+    /// See [`CancelError`]. An instance's credential must allow it to publish the event, or to run that service.
     pub async fn cancel_event(
         &self,
         service: &str,
@@ -42,7 +42,7 @@ impl Publisher {
         self.cancel_except(service, offset_target(event.into())?, None).await
     }
 
-    /// As [`cancel_event`](Self::cancel_event), for the newest event of `topic` with this id.
+    /// Like [`cancel_event`](Self::cancel_event), for the newest event in `topic` with this ID.
     ///
     /// # Errors
     /// See [`CancelError`].
@@ -55,11 +55,11 @@ impl Publisher {
         self.cancel_except(service, id_target(topic, id)?, None).await
     }
 
-    /// As [`cancel_event`](Self::cancel_event), for all stored events with this key that the service has not settled. The
-    /// events of other handlers than cancellable ones stay, and count as [`refused`](Cancelled::refused).
+    /// Like [`cancel_event`](Self::cancel_event), for all stored events with this key that the service has not settled.
+    /// Events whose handlers are not cancellable are left alone, and count as [`refused`](Cancelled::refused).
     ///
-    /// It reads the whole backlog of the service. In a handler, call [`Cx::cancel_key`](crate::cx::Cx::cancel_key), which
-    /// spares the event of that handler.
+    /// It scans the service's whole backlog. In a handler, call [`Cx::cancel_key`](crate::cx::Cx::cancel_key), which
+    /// spares the event being handled.
     ///
     /// # Errors
     /// See [`CancelError`].

@@ -19,10 +19,10 @@ pub enum PublishError {
     Encode {
         /// Type of the event.
         event_type: &'static str,
-        /// Error of the codec.
+        /// The codec's error.
         source: EncodeError,
     },
-    /// The topic name of the event type is invalid.
+    /// The event type's topic name is invalid.
     #[error("topic {topic:?} of type {event_type}: {source}")]
     TopicName {
         /// Type of the event.
@@ -32,7 +32,7 @@ pub enum PublishError {
         /// Why it is invalid.
         source: BadName,
     },
-    /// The topic did not exist and could not be created, or the credential of this instance does not allow
+    /// The topic did not exist and could not be created, or this instance's credential does not allow
     /// it. The event is not stored.
     #[error("topic {topic} cannot be used: {source}")]
     Topic {
@@ -44,19 +44,18 @@ pub enum PublishError {
     /// The node did not confirm the event.
     #[error(transparent)]
     Node(#[from] NodeError),
-    /// The publish has waited in vain, and a node knows why the cluster commits nothing.
+    /// The publish got no confirmation, and a node knows why commits have stalled.
     #[error("{error}. {explanation}")]
     Stall {
-        /// What has happened to the event.
+        /// What happened to the event.
         error: Box<PublishError>,
-        /// The cause and the way out, in full sentences for an operator.
+        /// The cause and the remedy, in full sentences for an operator.
         explanation: String,
     },
 }
 
 impl PublishError {
-    /// Whether and how the caller may retry. Only with [`RetryClass::Unknown`] may the event have
-    /// been stored.
+    /// Whether and how the caller may retry. The event may have been stored only if this is [`RetryClass::Unknown`].
     pub fn retry(&self) -> RetryClass {
         match self {
             Self::Encode { .. } | Self::TopicName { .. } => RetryClass::Never,

@@ -20,13 +20,13 @@ const SCHEMA_WAIT_MAX: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Publisher {
-    /// The row that publishes an event when a transaction of yours inserts it and commits. This is for drivers such
-    /// as sqlx; for tokio-postgres, the feature `postgres` has `publish_within`.
+    /// Builds an outbox row. The event is published when you insert the row and commit your transaction. This is for
+    /// drivers such as sqlx; with tokio-postgres, use `publish_within` from the `postgres` feature.
     ///
     /// The first call for a type waits up to a second while its schema is registered.
     ///
     /// # Errors
-    /// The errors of [`publish`](Self::publish) for an event that cannot be encoded, or exceeds a limit.
+    /// The same errors as [`publish`](Self::publish) for an event that cannot be encoded, or exceeds a limit.
     pub async fn outbox_row<E: Event>(&self, event: &E) -> Result<OutboxRow, PublishError> {
         self.announce(EventType::of::<E>()).await?;
         let encoded = EncodedEvent::of(event)?;

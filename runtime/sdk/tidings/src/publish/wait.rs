@@ -9,9 +9,10 @@ use tidings_types::offset::Offset;
 
 use super::{Published, Publisher};
 
-/// The place of an event in its topic. A client can carry it from one request to the next.
+/// An event's position in its topic. A client can carry it from one request to the next.
 ///
-/// A restore uses offsets again. If a client keeps a position for long, let it keep [`Publisher::cluster_id`] too.
+/// Offsets are reused after a restore. A client that keeps a position for a long time should also keep
+/// [`Publisher::cluster_id`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position<'a> {
     /// Topic of the event.
@@ -26,12 +27,12 @@ impl From<&Published> for Position<'static> {
     }
 }
 
-/// Why [`Publisher::wait_for`] has ended without the event being handled. The event stays stored.
+/// Why [`Publisher::wait_for`] returned before the event was handled. The event stays stored.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum WaitError {
     /// The service is behind, or it is retrying the event.
-    #[error("{service} has not handled {topic}@{offset} within {timeout:?}")]
+    #[error("{service} did not handle {topic}@{offset} within {timeout:?}")]
     Timeout {
         /// The service's name.
         service: String,
@@ -39,7 +40,7 @@ pub enum WaitError {
         topic: String,
         /// Offset of the event.
         offset: Offset,
-        /// The time that the caller has allowed.
+        /// The caller's timeout.
         timeout: Duration,
     },
     /// No service of this name reads the topic from the log of this cluster.
@@ -53,18 +54,18 @@ pub enum WaitError {
 }
 
 impl Publisher {
-    /// The id of the cluster, as 32 hexadecimal digits. A restore or a recovery changes it, and may have undone
-    /// events. So store it beside the offsets and the read models that you keep outside of tidings.
+    /// The cluster ID, as 32 hexadecimal digits. A restore or a recovery changes it, and may have rolled back events,
+    /// so store it with any offsets and read models that you keep outside of tidings.
     pub fn cluster_id(&self) -> String {
         self.handle.cluster_id()
     }
 
-    /// Waits until the service with this [`NAME`](crate::service::Service::NAME) has settled an event:
-    /// it has handled or skipped the event, or made it a dead letter. Among cells, it waits for the cell that owns the key.
+    /// Waits until the service with this [`NAME`](crate::service::Service::NAME) has settled an event: handled, skipped
+    /// or dead-lettered it. With cells, it waits for the cell that owns the key.
     ///
-    /// For a [broadcast](crate::plan::Plan::broadcast) service, it waits for the service in this
-    /// process. So afterwards the projection of this process contains the event, unless its handler has
-    /// given the event up. On another node, call it with the [`Position`] of the event.
+    /// For a [broadcast](crate::plan::Plan::broadcast) service, it waits for the service in this process. Afterward,
+    /// this process's projection contains the event, unless its handler gave up on it. On another node, call it with
+    /// the event's [`Position`].
     ///
     /// ```no_run
     /// # use tidings::prelude::*;
@@ -80,7 +81,7 @@ impl Publisher {
     ///
     /// # Errors
     /// After `timeout`: [`WaitError::Timeout`] if the event is not settled, or
-    /// [`WaitError::NotSubscribed`] if the service does not read the topic or another broker stores it.
+    /// [`WaitError::NotSubscribed`] if the service does not read the topic or an external broker stores it.
     pub async fn wait_for(
         &self,
         service: &str,

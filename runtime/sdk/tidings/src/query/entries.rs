@@ -30,7 +30,7 @@ pub struct KeyReader<S> {
 
 /// One map of a key of the service `S`. Each read includes every change that was committed before it.
 ///
-/// A range is read in pages of 1,000 entries or 256 KiB. A longer range is no snapshot of one moment, unless it is read
+/// A range is read in pages of 1,000 entries or 256 KiB. A longer range is not a consistent snapshot, unless it is read
 /// [with the state](MapRange::with_state).
 ///
 /// # Errors
@@ -43,7 +43,7 @@ pub struct MapReader<S, K, V> {
 }
 
 impl Publisher {
-    /// A key of a stateful service, whose [maps](Map) can then be read.
+    /// Selects a key of a stateful service, so that you can read its [maps](Map).
     ///
     /// ```no_run
     /// # use tidings::prelude::*;
@@ -76,7 +76,7 @@ where
     K: Name,
     V: Serialize + DeserializeOwned + Send + 'static,
 {
-    /// The value of a name.
+    /// Returns an entry's value.
     ///
     /// # Errors
     /// See [`MapReader`].
@@ -110,7 +110,7 @@ where
         MapRange::between(self.key.map(self.map), &names)
     }
 
-    /// The entries whose names begin with a text, or with the first parts of a tuple.
+    /// The entries whose names begin with a string, or with the first parts of a tuple.
     pub fn prefix(&self, prefix: impl NamePrefix<K>) -> MapRange<Self, K> {
         MapRange::with_prefix(self.key.map(self.map), &prefix)
     }
@@ -177,11 +177,11 @@ where
     K: Name,
     V: Serialize + DeserializeOwned + Send + 'static,
 {
-    /// The state of the key and these entries, as they were at one moment. So a total in the state fits the entries.
+    /// Reads the key's state and these entries as one consistent snapshot, so a total in the state matches the entries.
     ///
     /// # Errors
-    /// The errors of [`MapReader`] and of [`Publisher::state`], and [`StateError::Changing`] if the range has several
-    /// pages and its key is too busy for them.
+    /// The same errors as [`MapReader`] and of [`Publisher::state`], and [`StateError::Changing`] if the range has
+    /// several pages and the key keeps changing between them.
     pub async fn with_state(self) -> Result<(Option<S::State>, Vec<(K, V)>), StateError> {
         let reader = self.map;
         for _ in 0..SNAPSHOT_ATTEMPTS_MAX {

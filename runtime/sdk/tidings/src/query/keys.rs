@@ -12,7 +12,7 @@ use crate::service::Service;
 use crate::state::Stateful;
 
 /// The keys of the service `S` that begin with a prefix, from [`Publisher::states`]. Awaiting it gives a `Vec` of the
-/// keys in the order of their bytes, each with its state. That is `None` for a key that has only timers or entries.
+/// keys in byte order, each with its state. The state is `None` for a key that has only timers or entries.
 #[derive(Debug)]
 #[must_use = "a list reads nothing until it is awaited"]
 pub struct StateList<S> {
@@ -28,7 +28,7 @@ impl Publisher {
     /// prefix from [`CompositeKey::prefix`](crate::key::CompositeKey::prefix).
     ///
     /// The list includes every change that was committed before the call. It is read in pages of 1,000 keys or 256 KiB,
-    /// so a longer list is no snapshot of one moment. In a cell, it has the keys of that cell.
+    /// so a longer list is not a consistent snapshot. In a cell, it lists only that cell's keys.
     ///
     /// ```no_run
     /// # use tidings::prelude::*;
@@ -42,7 +42,7 @@ impl Publisher {
     /// # }
     /// ```
     ///
-    /// Awaiting the list has the errors of [`state`](Self::state).
+    /// Awaiting the list can fail with the same errors as [`state`](Self::state).
     pub fn states<S: Service + Stateful>(&self, prefix: impl Display) -> StateList<S> {
         StateList {
             publisher: self.clone(),

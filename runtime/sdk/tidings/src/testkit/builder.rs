@@ -14,7 +14,7 @@ use crate::plan::{Restart, task_spec};
 use crate::service::{Service, node_task, spec};
 use crate::step_probe::StepProbe;
 
-/// Collects the services and tasks of a test. `N` is the kind of node that it starts: a `TestNode` or a
+/// Collects a test's services and tasks. `N` is the kind of node that it starts: a `TestNode` or a
 /// [`TestServer`](super::TestServer).
 pub struct TestBuilder<N> {
     pub(super) services: Vec<ServiceSpec>,
@@ -53,13 +53,13 @@ impl<N> TestBuilder<N> {
         self
     }
 
-    /// Crashes a handler whenever it has recorded a [step](crate::step), so that one run of a test resumes after each
-    /// step. The test must then end as it does without crashes. See [the example](crate::step).
+    /// Crashes a handler each time it records a [step](crate::step), so that a single test run exercises recovery after
+    /// every step. The test must produce the same result as without crashes. See [the example](crate::step).
     ///
     /// A [workflow](crate::workflow) also crashes once at each wait and at its end, just before the ack.
     ///
-    /// The worker restarts with a new value of its service, and the crash does not count against the retry policy.
-    /// Concurrent steps that still run are cancelled, and so run again. Clones of this builder crash too.
+    /// The worker restarts with a new service value, and the crash does not count against the retry policy. Concurrent
+    /// steps that are still running are cancelled, and so run again. Clones of this builder crash too.
     #[must_use]
     pub fn crash_after_each_step(self) -> Self {
         self.steps.crash_after_each_step();

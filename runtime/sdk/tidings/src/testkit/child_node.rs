@@ -48,11 +48,10 @@ impl ChildNode {
         let output = BufReader::new(process.stdout.take().expect("the output is piped"));
         let first_line = timeout(NODE_TIMEOUT, spawn_blocking(|| output.lines().next())).await;
         let ready = match first_line {
-            Ok(Ok(Some(Ok(line)))) => serde_json::from_str(&line).map_err(|error| {
-                format!("has printed {line:?} ({error}); is it of another version?")
-            }),
+            Ok(Ok(Some(Ok(line)))) => serde_json::from_str(&line)
+                .map_err(|error| format!("printed {line:?} ({error}); is it a different version?")),
             Ok(_) => Err("has ended".to_owned()),
-            Err(_) => Err(format!("has not started within {NODE_TIMEOUT:?}")),
+            Err(_) => Err(format!("did not start within {NODE_TIMEOUT:?}")),
         };
         match ready {
             Ok(ready) => Self { process, ready },

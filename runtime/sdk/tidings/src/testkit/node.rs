@@ -48,7 +48,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_secs(1);
 
-/// A node with services in a test.
+/// An in-process node that runs services in a test.
 ///
 /// ```
 /// # use tidings::prelude::*;
@@ -88,7 +88,7 @@ pub struct TestNode {
     data: TempDir,
 }
 
-/// Disk and service directory of a stopped node, to start another one on.
+/// A stopped node's disk and service directory, which you can start another node on.
 pub struct StoppedNode {
     disk: Arc<TestDisk>,
     data: TempDir,
@@ -207,7 +207,7 @@ impl TestNode {
         self.caller.start_workflow(service, event).await
     }
 
-    /// Lets time pass, and stops at each timer, retry and scheduled event until the node is idle again. Unlike
+    /// Advances virtual time, pausing at each timer, retry and scheduled event until the node is idle again. Unlike
     /// `tokio::time::sleep`, it jumps over idle time, so skipping months costs no more than skipping minutes.
     ///
     /// Tokio's own clock does not jump.
@@ -218,14 +218,14 @@ impl TestNode {
         self.core.advance(by).await;
     }
 
-    /// Waits, in virtual time, until the service has settled all events: each is handled or a dead
-    /// letter.
+    /// Waits, in virtual time, until the service has settled all events: each is handled or dead-lettered.
     ///
-    /// It does not wait for timers, for events that are published later, or for the answers to asks and tickets. Let their time come with
-    /// [`advance`](Self::advance).
+    /// It does not wait for timers, scheduled events, or answers to asks and tickets. Use [`advance`](Self::advance) to
+    /// reach those.
     ///
     /// # Panics
-    /// If the service does not exist after a minute, or events are unsettled after an hour. The message shows the state of the service.
+    /// If the service does not exist after a minute, or events are unsettled after an hour. The message shows the
+    /// service's status.
     pub async fn wait_until_settled(&self, service: &str) {
         let mut waited = Duration::ZERO;
         let mut backoff = Backoff::new(POLL_MIN, POLL_MAX);
@@ -244,8 +244,7 @@ impl TestNode {
         }
     }
 
-    /// The state of a key in a stateful service; `None` if the key has none. It does not wait for events that
-    /// are not handled yet.
+    /// The state of a key in a stateful service; `None` if the key has none. It does not wait for pending events.
     ///
     /// # Panics
     /// If the state cannot be read or decoded.
@@ -256,8 +255,8 @@ impl TestNode {
     /// Publishes a request, and waits in virtual time for the reply of `service`.
     ///
     /// # Panics
-    /// After any error of [`Publisher::ask`], with a timeout of an hour. The message also has the problems that
-    /// `tidings status` would show. To test an error, call that method.
+    /// If [`Publisher::ask`] fails, with a timeout of an hour. The message includes the problems that `tidings status`
+    /// would show. To test an error, call that method.
     pub async fn ask<R: Request>(&self, service: &str, request: R) -> R::Reply {
         let error = match self.publisher().ask(service, &request, self.caller.timeout).await {
             Ok(reply) => return reply,
@@ -326,23 +325,23 @@ impl TestNode {
         }
     }
 
-    /// Number of handler attempts, over all services and events.
+    /// Number of handler attempts, across all services and events.
     pub fn attempts(&self) -> u64 {
         self.n_attempts.load(Ordering::Relaxed)
     }
 
-    /// The [steps](crate::step) whose calls have run, over all services and events, in the order of their first calls.
+    /// The [steps](crate::step) that have run, across all services and events, in the order they were first called.
     pub fn steps(&self) -> Vec<TestStep> {
         self.steps.steps()
     }
 
-    /// Makes a [step](crate::step) fail, as in `node.fail_step("ship").during(10.mins())`. This replaces an earlier
-    /// fault of that step.
+    /// Makes a [step](crate::step) fail, as in `node.fail_step("ship").during(10.mins())`. This replaces any earlier
+    /// fault injected into that step.
     pub fn fail_step(&self, name: &str) -> FailStep<'_> {
         self.steps.fail_step(name)
     }
 
-    /// How often the calls of the steps with this name have started, over all services and events.
+    /// How many times steps with this name were called, across all services and events.
     pub fn step_calls(&self, name: &str) -> u32 {
         self.steps.n_calls(name)
     }
@@ -357,7 +356,7 @@ impl TestNode {
         dead_letters.unwrap_or_else(|error| panic!("dead letters: {error}"))
     }
 
-    /// Stops the node after its handlers have finished, and drops the values of its services.
+    /// Stops the node after its handlers have finished, and drops its service values.
     pub async fn stop(self) -> StoppedNode {
         let stopped = self.stopped();
         StoppedNode { disk: self.core.drain().await, data: self.data, stopped }
@@ -374,9 +373,8 @@ impl TestNode {
         Some((sleep(Duration::ZERO).deadline(), self.core.system_wall_ms()))
     }
 
-    /// Moves the node's wall clock by `by_ms` milliseconds, as an operator or NTP would. Like a
-    /// real node, a lone one follows the jump only after five minutes or a restart. To let time pass,
-    /// sleep instead.
+    /// Moves the node's wall clock by `by_ms` milliseconds, as an operator or NTP would. As in production, a standalone
+    /// node follows the jump only after five minutes or a restart. To let time pass, sleep instead.
     pub fn set_wall_clock(&self, by_ms: i64) {
         self.core.set_wall_clock(by_ms);
     }

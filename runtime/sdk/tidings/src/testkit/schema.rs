@@ -12,12 +12,12 @@ use crate::event::{Event, EventType, decode_as};
 
 /// Checks that the type `E` and its committed schema can read each other's events.
 ///
-/// The schema is the file `TYPE.json` in `dir`, which belongs in version control. A first call creates the file,
-/// and a compatible change rewrites it. `tidings schema check DIR` compares these files with a running cluster.
-/// The replaced schemas are kept in `earlier/TYPE.jsonl`, and `E` must read their events, which may still be stored.
+/// The schema is the file `TYPE.json` in `dir`, which belongs in version control. The first call creates the file, and
+/// a compatible change rewrites it. `tidings schema check DIR` compares these files with a running cluster. The
+/// replaced schemas are kept in `earlier/TYPE.jsonl`, and `E` must read their events, which may still be stored.
 ///
-/// If `dir` has a file `TYPE.jsonl` with events from `tidings tail -o jsonl`, then `E` must also decode them. The
-/// same holds for the files of the types that it upgrades; their schemas need calls of their own.
+/// If `dir` has a file `TYPE.jsonl` with events from `tidings tail -o jsonl`, then `E` must also decode them. The same
+/// goes for the types that it upgrades, but check their schemas with separate calls.
 ///
 /// ```no_run
 /// # use tidings::prelude::*;
@@ -29,8 +29,8 @@ use crate::event::{Event, EventType, decode_as};
 /// ```
 ///
 /// # Panics
-/// If the change is breaking or cannot be proven compatible, if the topic or the key's field has changed, if
-/// `E` has no schema, or if a file cannot be read or written.
+/// If the change is breaking or cannot be proven compatible, if the topic or the key field has changed, if `E` has no
+/// schema, or if a file cannot be read or written.
 #[track_caller]
 pub fn check_schema<E: Event>(dir: impl AsRef<Path>) {
     if let Err(problems) = check::<E>(dir.as_ref(), true) {
@@ -38,7 +38,7 @@ pub fn check_schema<E: Event>(dir: impl AsRef<Path>) {
     }
 }
 
-/// As [`check_schema`], for a type that a service only handles. No other code reads its events, so it may drop
+/// Like [`check_schema`], for a type that a service only handles. No other code reads its events, so it may drop
 /// fields and add variants.
 ///
 /// # Panics

@@ -43,10 +43,10 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The time that is skipped between two checks of a service that has not settled.
 const SETTLE_STEP: Duration = Duration::from_secs(1);
 
-/// A real node in a child process, and an instance with the services of a test.
+/// A real node in a child process, plus an instance that runs the test's services.
 ///
-/// It is the test node of a program without the feature `server`. The node is `tidings serve --test`, from the binary
-/// in `TIDINGS_BIN` or on the `PATH`, and ends when this value is dropped. The clock of tokio must not be paused: call
+/// Use it to test a program built without the `server` feature. The node is `tidings serve --test`, from the binary in
+/// `TIDINGS_BIN` or on the `PATH`, and exits when this value is dropped. Tokio's clock must not be paused: call
 /// [`advance`](Self::advance) to let time pass.
 ///
 /// ```no_run
@@ -90,7 +90,7 @@ impl TestBuilder<TestServer> {
         self.start_with_binary(binary()).await
     }
 
-    /// As [`start`](Self::start), with this binary of tidings.
+    /// Like [`start`](Self::start), with this `tidings` binary.
     ///
     /// # Panics
     /// As [`start`](Self::start).
@@ -100,8 +100,8 @@ impl TestBuilder<TestServer> {
         self.start_instance(node, secret).await
     }
 
-    /// Stops the services of a test after their handlers have finished, and starts these services on the same node.
-    /// This tests the deployment of a new version.
+    /// Stops the earlier services once their handlers have finished, and starts these services on the same node. Use it
+    /// to test deploying a new version.
     ///
     /// # Panics
     /// As [`start`](Self::start).
@@ -196,8 +196,8 @@ impl TestServer {
         self.caller.start_workflow(service, event).await
     }
 
-    /// Moves the clock of the node and of the services. It stops at each timer, retry and scheduled event, until the
-    /// due events are settled. Real time passes as well.
+    /// Advances the node's and the services' clock, pausing at each timer, retry and scheduled event until the due
+    /// events are settled. Real time passes as well.
     ///
     /// # Panics
     /// If that takes more than 25 s of real time. The message names the events that are not settled.
@@ -206,8 +206,8 @@ impl TestServer {
         self.node.send(AdvanceTime::request(&request)).await;
     }
 
-    /// Waits until the service has settled all events: each is handled or a dead letter. It skips the time of
-    /// back-offs, but does not wait for timers or for events that are published later.
+    /// Waits until the service has settled all events: each is handled or dead-lettered. It skips retry backoffs, but
+    /// does not wait for timers or scheduled events.
     ///
     /// # Panics
     /// If the service does not exist, or events are unsettled after an hour has been skipped; and as
@@ -226,8 +226,7 @@ impl TestServer {
         }
     }
 
-    /// The state of a key in a stateful service; `None` if the key has none. It does not wait for events that
-    /// are not handled yet.
+    /// The state of a key in a stateful service; `None` if the key has none. It does not wait for pending events.
     ///
     /// # Panics
     /// If the state cannot be read or decoded.
@@ -238,7 +237,7 @@ impl TestServer {
     /// Publishes a request, and waits in real time for the reply of `service`.
     ///
     /// # Panics
-    /// After any error of [`Publisher::ask`], with a timeout of 25 s. To test an error, call that method.
+    /// If [`Publisher::ask`] fails, with a timeout of 25 s. To test an error, call that method.
     pub async fn ask<R: Request>(&self, service: &str, request: R) -> R::Reply {
         self.caller.ask(service, request).await
     }
@@ -265,23 +264,23 @@ impl TestServer {
         }
     }
 
-    /// Number of handler attempts, over all services and events.
+    /// Number of handler attempts, across all services and events.
     pub fn attempts(&self) -> u64 {
         self.n_attempts.load(Ordering::Relaxed)
     }
 
-    /// The [steps](crate::step) whose calls have run, over all services and events, in the order of their first calls.
+    /// The [steps](crate::step) that have run, across all services and events, in the order they were first called.
     pub fn steps(&self) -> Vec<TestStep> {
         self.steps.steps()
     }
 
-    /// Makes a [step](crate::step) fail, as in `node.fail_step("ship").during(10.mins())`. This replaces an earlier
-    /// fault of that step.
+    /// Makes a [step](crate::step) fail, as in `node.fail_step("ship").during(10.mins())`. This replaces any earlier
+    /// fault injected into that step.
     pub fn fail_step(&self, name: &str) -> FailStep<'_> {
         self.steps.fail_step(name)
     }
 
-    /// How often the calls of the steps with this name have started, over all services and events.
+    /// How many times steps with this name were called, across all services and events.
     pub fn step_calls(&self, name: &str) -> u32 {
         self.steps.n_calls(name)
     }

@@ -93,7 +93,7 @@ pub enum RunError {
         cause: Option<String>,
     },
     /// The run has failed.
-    #[error("run {id:?} has failed: {message}")]
+    #[error("run {id:?} failed: {message}")]
     Failed {
         /// The run's ID.
         id: String,

@@ -308,7 +308,7 @@ async fn a_test_that_gets_no_reply_learns_the_problems_of_its_node() {
 async fn a_wrong_ask_sends_no_request_and_its_error_names_the_mistake() {
     let node = start().await;
     for (script, expected) in [
-        (Script::ChosenId, "cannot have a chosen id"),
+        (Script::ChosenId, "cannot have a custom ID"),
         (Script::WithoutHandler, "Weigh>` with `plan.on`"),
         (Script::AlsoWeigh, "stock.weigh.v1: the ask also has stock.reserve.v1"),
         (Script::ManyGroups, "a ticket names 9 services; the limit is 8"),

@@ -511,7 +511,7 @@ async fn invalid_plans_are_refused() {
     let idle = start_error(node(&data).0.service(|| Idle)).await;
     assert_eq!(
         idle,
-        "service \"Idle\": name has the character 'I'; allowed are a-z, 0-9, '.', '_' and '-'"
+        "service \"Idle\": name has the character 'I'; use only a-z, 0-9, '.', '_' and '-'"
     );
     let busy = start_error(node(&data).0.service(|| Busy)).await;
     assert_eq!(busy, "service busy: plan names greeting.sent.v1 twice");

@@ -83,7 +83,7 @@ export class Socket {
         else this.end(cause);
       })
       .on("close", (code, reason) => {
-        this.end(new Error(`the socket has closed with ${code} ${reason}`.trim()));
+        this.end(new Error(`the socket closed with ${code} ${reason}`.trim()));
       });
     owner.sockets.add(this);
   }
@@ -186,7 +186,7 @@ export class Socket {
     this.#heardAt = monotonicMs();
     const headEnd = message.indexOf("\n");
     const head = parseJson<FrameHead>(headEnd < 0 ? message : message.slice(0, headEnd));
-    if (!head) return this.end(new Error("a message is not that of a tidings node"));
+    if (!head) return this.end(new Error("received a message that is not from a tidings node"));
     const body = headEnd < 0 ? "" : message.slice(headEnd + 1);
     if (head.notice !== undefined) this.#readNotice(head.notice, body);
     const exchange = this.#open.get(head.push ?? head.id!);

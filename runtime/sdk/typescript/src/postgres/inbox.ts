@@ -77,8 +77,8 @@ export class InboxCall implements Work {
 
   timeOut(): Outcome[] {
     const silence = this.#transaction?.isConnected
-      ? "PostgreSQL does not answer, or another transaction holds a lock"
-      : "the pool has given no connection in time; PostgreSQL is down, or the pool too small";
+      ? "PostgreSQL is not responding, or another transaction holds a lock"
+      : "timed out waiting for a connection; PostgreSQL is down, or the pool is too small";
     this.#abandon();
     if (this.#call) this.#record(zip(this.#call.events, this.#call.timeOut()));
     else this.#fail(new Unavailable(silence));

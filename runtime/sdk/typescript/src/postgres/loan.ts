@@ -8,7 +8,7 @@ const QUOTED_OR_COMMENT = /'[^']*'|"[^"]*"|\$([a-z_]\w*|)\$[^]*?\$\1\$|--.*|\/\*
 const TRANSACTION_CONTROL =
   /^\s*(begin|start|end)\b|(^|;)\s*(commit|abort|rollback(?!\s+(work\s+|transaction\s+)?to\b))\b/i;
 export const ENDED =
-  "the transaction in cx.db has ended; a handler must not begin, commit or roll back, and can undo a part of its work with a savepoint";
+  "the transaction in cx.db has ended; a handler must not begin, commit or roll back, but can use a savepoint to undo part of its work";
 
 export class HandlerLoan implements Loan {
   readonly #controller = new AbortController();

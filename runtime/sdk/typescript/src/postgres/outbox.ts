@@ -22,9 +22,9 @@ const INSERT = `
 const TRANSACTION_ID = "pg_current_xact_id()::text";
 const INSERT_WITHIN = `${INSERT} where ${TRANSACTION_ID} = $2 returning 'inserted'::text`;
 const UNKNOWN =
-  "`within` takes a transaction of pg, postgres.js, Drizzle, Kysely or Prisma, or a Queryable for another driver";
+  "`within` takes a pg, postgres.js, Drizzle, Kysely or Prisma transaction, or a Queryable for another driver";
 const NO_TRANSACTION =
-  "`within` is in no open transaction: it is a pool or a connection outside of one, or its transaction has ended";
+  "`within` is not in an open transaction: it is a pool or a connection outside of one, or its transaction has ended";
 /** How postgres.js, Prisma and Kysely refuse a statement after the end of their transaction. */
 const ENDED_CODE = /^(UNSAFE_TRANSACTION|TRANSACTION_ROLLED_BACK|P2028)$/;
 const ENDED_MESSAGE = /^Transaction is already /;
@@ -100,7 +100,7 @@ export function checkSize(subject: string, nBytes: number, nBytesMax: number): v
 
 export function checkName(kind: "topic" | "service", name: string): void {
   if (!/^[a-z0-9_-]+(\.[a-z0-9_-]+)*$/.test(name))
-    throw new DataError(`the ${kind} "${name}" may have only a-z, 0-9, _, - and single dots`);
+    throw new DataError(`the ${kind} "${name}" may contain only a-z, 0-9, _, - and single dots`);
   checkSize(`the ${kind}`, name.length, NAME_BYTES_MAX);
 }
 
@@ -109,10 +109,10 @@ function checkEnvelope({ topic, type, id, key = "", headers = [] }: NewEvent): n
   checkName("topic", topic);
   for (const [name, word] of Object.entries({ id, type })) {
     if (word !== undefined && !/^[!-~]{1,255}$/.test(word))
-      throw new DataError(`the ${name} "${word}" must have 1 to 255 visible ASCII characters`);
+      throw new DataError(`the ${name} "${word}" must be 1 to 255 visible ASCII characters`);
   }
   if (/[\x00-\x1f\x7f]/.test(key))
-    throw new DataError(`the key ${JSON.stringify(key)} has a control character`);
+    throw new DataError(`the key ${JSON.stringify(key)} contains a control character`);
   const texts = headers.flat();
   if (!texts.every((text) => typeof text === "string" && text.isWellFormed()))
     throw new DataError("each header must be a well-formed string");

@@ -142,7 +142,7 @@ export class Transaction {
       if (this.#has(error, sqlstate.NO_CURSOR)) throw new TransactionError(ENDED);
       if (!this.#has(error, sqlstate.ABORTED)) throw error;
       throw new TransactionError(
-        "the handler has caught an SQL error, which has aborted its transaction; run such a statement in a savepoint",
+        "the handler caught an SQL error, which aborted its transaction; run such a statement in a savepoint",
       );
     }
   }
@@ -152,7 +152,7 @@ export class Transaction {
     const rows = calls.length > 0 ? await this.#query(EMIT, calls) : [];
     if (rows.some(([, relay]) => !relay)) {
       throw new Unavailable(
-        "no relay would publish the emitted events; add [outbox.NAME] for this database to the settings of the nodes, or give a test node the option `outbox`",
+        "no relay would publish the emitted events; add [outbox.NAME] for this database to the node settings, or pass `outbox` to a test node",
       );
     }
     return rows.map(([reason]) => reason ?? null);

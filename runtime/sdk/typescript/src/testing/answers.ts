@@ -10,7 +10,7 @@ import { CallReader, type ReadHost } from "../reader.js";
 import type { Input } from "../schema.js";
 import { NAME_BYTES, type Ticket, textOfTicket } from "../ticket.js";
 
-/** A request with its reply, or with another outcome. With several types, `type` says which one it has. */
+/** A request with its reply, or with another outcome. With several types, `type` identifies the request's type. */
 export type TestAnswer<R extends RequestType> = R extends RequestType
   ? { type?: R; service?: string; request: Input<R["data"]> } & (
       | { reply: ReplyOf<R>; outcome?: "replied" }
@@ -20,7 +20,7 @@ export type TestAnswer<R extends RequestType> = R extends RequestType
   : never;
 
 export interface TestAnswersOptions {
-  /** The value of `withContext`. */
+  /** The value passed to `withContext`. */
   context?: unknown;
   isLate?: boolean;
 }
@@ -32,7 +32,7 @@ export const NO_STORE: ReadHost = {
 };
 
 /**
- * Creates the answers for a direct call of their handler.
+ * Creates answers for calling an answer handler directly.
  *
  * ```ts
  * const answers = testAnswers(Reserve, [
@@ -58,7 +58,7 @@ export function testAnswers<R extends RequestType>(
   return new PagedAnswers(ended, page, byName, reader) as unknown as Answers<R>;
 }
 
-/** Creates a ticket for the data or the state of a handler. Without a `deadline`, it never expires. */
+/** Creates a ticket for a handler's data or state. Without a `deadline`, it never expires. */
 export function testTicket<Reply>({ deadline }: { deadline?: Date } = {}): Ticket<Reply> {
   const name = textOfTicket(randomBytes(NAME_BYTES));
   return (deadline ? `${name}.${deadline.getTime()}` : name) as Ticket<Reply>;

@@ -35,11 +35,11 @@ export interface TestCxOptions<State, Resources, Db = unknown> extends Partial<
   headers?: Record<string, string>;
   now?: Date;
   db?: Db;
-  /** The steps of earlier attempts, whose calls do not run: the result of each, or its `StepFailed`. */
+  /** Steps recorded by earlier attempts, as each one's result or `StepFailed`. Their calls do not run. */
   steps?: Readonly<Record<string, unknown>>;
 }
 
-/** An ask that a handler has made. */
+/** An ask that a handler made. */
 export interface TestAsk {
   timeoutMs: number;
   context: Json | undefined;
@@ -47,7 +47,7 @@ export interface TestAsk {
 }
 
 /**
- * A context that shows the effects of its handler. Its maps are in memory: fill them with `cx.map` before the call,
+ * A context that records its handler's effects. Its maps are in memory: populate them with `cx.map` before the call,
  * and read them in the same way afterwards.
  */
 export interface TestCx<State, Resources, Db = unknown>
@@ -68,7 +68,7 @@ export interface TestCx<State, Resources, Db = unknown>
   asked<E extends EventType>(type: E): DataOf<E>[];
   readonly asks: TestAsk[];
   ticket<Reply>(within: Duration, options?: TicketOptions): Ticket<Reply>;
-  /** The tickets that the handler has made. */
+  /** The tickets that the handler made. */
   readonly tickets: { ticket: string; withinMs: number; services: string[] }[];
   /** The JSON of the first reply to a ticket, or `undefined` if there is none. */
   repliedTo(ticket: Ticket<never>): Json | undefined;
@@ -77,9 +77,9 @@ export interface TestCx<State, Resources, Db = unknown>
   /** The delay of the expiry, `null` if it was cancelled, and `undefined` if it is unchanged. */
   readonly expiresInMs: number | null | undefined;
   readonly isStateDeleted: boolean;
-  /** The result or the failure of each finished step. Give them to another `testCx` to test a retry. */
+  /** Each finished step's result or failure. Pass them to another `testCx` to test a retry. */
   readonly steps: Record<string, Json | StepFailed>;
-  /** The latest values of `progress`. */
+  /** The latest arguments to `progress`. */
   readonly lastProgress: Progress | undefined;
 }
 
@@ -87,7 +87,7 @@ class TestDelivery extends Delivery implements TestCx<unknown, {}> {
   stepLog!: MemoryStepLog;
   onAbandoned = (cause: unknown): void => {
     const message =
-      "a step has suspended the attempt, so its handler never returns; to expect that, call the handler in cx.run()";
+      "a step suspended the attempt, so its handler never returns; to expect that, call the handler in cx.run()";
     void Promise.reject(new Error(message, { cause }));
   };
 
@@ -159,7 +159,7 @@ function dataOfType<E extends EventType>(
 }
 
 /**
- * Creates a context for a direct call of a handler.
+ * Creates a context for calling a handler directly.
  *
  * ```ts
  * const cx = testCx<Order>({ key: "7", state: { status: "new" } });

@@ -29,14 +29,14 @@ export interface TestNodeOptions {
    */
   repeatEveryEvent?: boolean;
   /**
-   * Ends the attempt after each recorded step, as a crash would: the step never returns, no further step runs, and the event
-   * comes again at once. A handler that has effects outside its steps then fails its test. A workflow also crashes
-   * once at each wait and at its end.
+   * Ends the attempt after each recorded step, as a crash would: the step never returns, no further step runs, and the
+   * event is redelivered immediately. A handler that has side effects outside its steps then fails its test. A workflow
+   * also crashes once at each wait and at its end.
    */
   crashAfterEachStep?: boolean;
   /**
-   * The URL of a database for tests, with the tables of `tidings bridge outbox-sql`. The node relays its outbox,
-   * after it has emptied those tables of the rows of earlier tests.
+   * The URL of a test database, with the tables from `tidings bridge outbox-sql`. The node clears any rows that earlier
+   * tests left in those tables, then relays the outbox.
    */
   outbox?: string | undefined;
   /** The `tidings` command. Default: `TIDINGS_BIN`, or else the one on the `PATH`. */
@@ -45,23 +45,23 @@ export interface TestNodeOptions {
   logger?: Logger;
 }
 
-/** An event that a service has given up. */
+/** A dead-lettered event. */
 export interface DeadLetter {
   service: string;
   topic: string;
   /** Such as `fatal`, `attempts_exhausted` or `undecodable`. */
   reason: string;
-  /** The text of the last error. */
+  /** The last error message. */
   message: string;
   attempts: number;
   event: StoredEvent;
   /** The stack trace of the last attempt, with its causes. */
   trace?: string;
-  /** The recorded steps, the oldest first. */
+  /** The recorded steps, oldest first. */
   steps?: { name: string; state: StepState; result?: Json; error?: string }[];
 }
 
-/** A node and a client of it. Reads of states and dead letters first wait until all due events are settled. */
+/** A test node and its client. Reading state or dead letters first waits until all due events are settled. */
 export class TestNode extends Client implements AsyncDisposable {
   /** The address of the HTTP API and the dashboard. */
   readonly url: string;
@@ -96,7 +96,7 @@ export class TestNode extends Client implements AsyncDisposable {
     this.#hasOutbox = outbox !== undefined;
   }
 
-  /** Starts services as a further instance, such as a new version, and waits until they are ready. */
+  /** Starts services as another instance, such as a new version, and waits until they are ready. */
   async start(...services: AnyService[]): Promise<Instance> {
     const options = { ...this.#options, httpPort: null };
     const instance = new Instance(services, options, {
@@ -109,7 +109,7 @@ export class TestNode extends Client implements AsyncDisposable {
   }
 
   /**
-   * Asks like any client. After a timeout, the error also names the problems that the node knows. To test a timeout,
+   * Asks like any client. After a timeout, the error also names any problems that the node reports. To test a timeout,
    * keep the promise, call {@link advance}, and then await the promise.
    */
   override async ask<Data extends Schema, Reply extends Schema>(
@@ -132,8 +132,8 @@ export class TestNode extends Client implements AsyncDisposable {
   }
 
   /**
-   * Moves the clock, and handles each timer, deadline, scheduled event and retry on the way. Returns the new time.
-   * The clock moves only after the requests of all running calls of {@link ask} are stored.
+   * Advances the clock, and handles each timer, deadline, scheduled event and retry on the way. Returns the new time.
+   * The clock moves only after all in-flight calls to {@link ask} have stored their requests.
    */
   async advance(duration: Duration): Promise<Date> {
     for (const ask of [...this.#asks]) {
@@ -146,7 +146,7 @@ export class TestNode extends Client implements AsyncDisposable {
     return new Date(now_ms);
   }
 
-  /** Waits until each event is settled or waits for a later time. */
+  /** Waits until every event is settled or not yet due. */
   async settle(): Promise<void> {
     await this.advance(0);
   }
@@ -183,7 +183,7 @@ export class TestNode extends Client implements AsyncDisposable {
 
   /**
    * Simulates an outage: the steps with this name fail without running their calls, in all services and for all events.
-   * It replaces an earlier outage of that name.
+   * It replaces any earlier outage for that name.
    *
    * ```ts
    * node.failStep("ship", { during: "10m" });
@@ -200,7 +200,7 @@ export class TestNode extends Client implements AsyncDisposable {
     return this.#probe.steps;
   }
 
-  /** How often the calls of the steps with this name have started so far, for all events. */
+  /** Returns how many times steps with this name have been called so far, across all events. */
   stepCalls(name: string): number {
     return this.steps().reduce((sum, step) => sum + (step.name === name ? step.nCalls : 0), 0);
   }

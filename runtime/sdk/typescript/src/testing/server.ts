@@ -31,12 +31,12 @@ export async function startServer(binary: string, outbox: string | undefined): P
     createInterface(child.stdout).once("line", resolve);
     child.on("error", (cause) => {
       reject(
-        new Error(`cannot run ${binary}; put tidings on the PATH, or name it in TIDINGS_BIN`, {
+        new Error(`cannot run ${binary}; put tidings on the PATH, or set TIDINGS_BIN`, {
           cause,
         }),
       );
     });
-    child.on("close", () => reject(new Error(`${binary} serve --test has ended:\n${log}`)));
+    child.on("close", () => reject(new Error(`${binary} serve --test exited:\n${log}`)));
   });
   try {
     if (!(await endsWithin(START_MS, firstLine)))

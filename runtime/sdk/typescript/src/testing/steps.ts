@@ -13,11 +13,11 @@ export interface TestStep {
   readonly topic: string;
   readonly eventId: string;
   readonly name: string;
-  /** How often its call has started, including injected failures. A replay does not count. */
+  /** How many times its call started, including injected failures. A replay does not count. */
   nCalls: number;
   /** The recorded result, if there is one. */
   result?: Json;
-  /** The text of the recorded failure, if there is one. */
+  /** The recorded error message, if there is one. */
   error?: string;
 }
 

@@ -26,7 +26,7 @@ export function hasFinished({ status }: RunResponse): boolean {
   return status === "completed" || status === "failed" || status === "cancelled";
 }
 
-/** One workflow run. Store its `key` and `id` to find it again with `client.workflowRun`, until a day after its end. */
+/** One workflow run. Store its `key` and `id` to find it again with `client.workflowRun`, until a day after it ends. */
 export class RunHandle<Result = unknown> {
   readonly #type: EventType;
   readonly #access: RunAccess;
@@ -44,8 +44,8 @@ export class RunHandle<Result = unknown> {
   /**
    * Waits for the run's result. The run continues after a timeout, so you can call this again.
    *
-   * @throws {RunError} if the run has failed, was cancelled, is unknown, or has not finished within the timeout.
-   * @throws {AskedByHandler} in a handler, because waiting handlers could take all workers. Use `wf.ask` there.
+   * @throws {RunError} if the run failed, was cancelled, is unknown, or did not finish within the timeout.
+   * @throws {AskedByHandler} in a handler, because waiting handlers could tie up every worker. Use `wf.ask` there.
    */
   async result(options: CallOptions = {}): Promise<Result> {
     if (isInHandler())

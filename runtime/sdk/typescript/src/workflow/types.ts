@@ -18,7 +18,7 @@ export interface WorkflowOptions<Receives extends EventType = EventType> extends
 > {
   /** The signal types for `wf.receive`. Each needs a key, and cannot have an ordinary handler in this service. */
   receives?: readonly Receives[];
-  /** What happens to a start with another ID while the key has an open run. Default: `queue`. */
+  /** What happens to a start with a different ID while the key has an open run. Default: `queue`. */
   ifRunning?: "queue" | "skip";
   /** Lets everyone who may start a run cancel it. Operators always can. Default: `true`. */
   cancellable?: boolean;
@@ -68,8 +68,8 @@ export type OnceCx<State = never, Resources = {}> = Pick<Cx<Resources>, Effectfu
  * - A lock or connection that is held across a wait is never released. Acquire it inside a step.
  *
  * Breaking a rule pauses the key with an error that names the run, and cannot be caught. Examples are a repeated name,
- * two waits at once, a wait beside a running step, and a deploy that removes the open wait. Fix the code, then resume
- * the run.
+ * two waits at once, a wait alongside a running step, and a deploy that removes the open wait. Fix the code, then
+ * resume the run.
  *
  * A cancellation throws `StepCancelled` once, at the next step or wait. Compensate, then rethrow it.
  */
@@ -118,7 +118,7 @@ export interface Workflow<
 
   /**
    * Sends a request and waits for its reply. Asking a workflow makes it a child workflow. A cancellation is forwarded
-   * to the request, and the wait continues until that has ended.
+   * to the request, and the wait continues until the request ends.
    *
    * @throws {AskFailed} if the request ends without a reply. It is a `StepFailed`.
    */
@@ -159,8 +159,8 @@ export interface Workflow<
    * const cents = await wf.once("price", (cx) => cx.state.cents);
    * ```
    *
-   * It cannot contain steps or waits, or run beside them. Its errors cannot be caught: they retry the event, and
-   * `Fatal` pauses the key.
+   * It cannot contain steps or waits, or run concurrently with them. Its errors cannot be caught: they retry the event,
+   * and `Fatal` pauses the key.
    */
   once<Result extends Schema>(
     name: string,

@@ -19,15 +19,15 @@ use crate::command::event_text::{excerpt, on_one_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Name of the service that has asked
+    /// Name of the service that sent the ask
     #[arg(value_name = "SERVICE")]
     group: String,
-    /// Id of the ask, which the event with its answers has in the field `ask`
+    /// ID of the ask, from the `ask` field of its answers event
     ask: u64,
-    /// List late answers instead: the start and the end of `late` in their event
+    /// List late answers instead; pass the start and end from their event's `late` field
     #[arg(long, value_name = "START..END", value_parser = parse_range)]
     late: Option<Range<u32>>,
-    /// Leave out this number of answers
+    /// Skip this many answers
     #[arg(long, value_name = "N", default_value_t = 0)]
     skip: u32,
     /// Maximum number of answers to list
@@ -55,7 +55,7 @@ pub(super) async fn run(client: &NodeClient, output: &Output, args: &Args) -> Re
     let page = read(client, args).await?;
     output.one(&page, page_text)?;
     if let Some(next) = page.next {
-        output.hint(&format!("the list goes on: raise --limit, or add --skip {next}"));
+        output.hint(&format!("there are more: raise --limit, or add --skip {next}"));
     }
     Ok(())
 }
@@ -83,7 +83,7 @@ impl FirstAnswers {
     pub(super) fn text(&self) -> String {
         match &self.page {
             Some(page @ AnswerPage { next: Some(next), .. }) => {
-                format!("{}\nfurther answers: {} --skip {next}", page_text(page), self.command)
+                format!("{}\nmore answers: {} --skip {next}", page_text(page), self.command)
             }
             Some(page) => page_text(page),
             None => format!(

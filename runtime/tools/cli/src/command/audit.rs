@@ -14,7 +14,7 @@ const PAGE_EVENTS: usize = 500;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Show only the changes by this credential
+    /// Show only changes made with this credential
     #[arg(long, value_name = "NAME")]
     by: Option<String>,
     /// Show this many changes

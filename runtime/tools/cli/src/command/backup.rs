@@ -40,10 +40,10 @@ use crate::command::restore;
 const RETRY_FOR: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Copy a running cluster into a directory or an S3 bucket; list, check and restore backups
+/// Back up a running cluster to a directory or S3; list, check and restore backups
 ///
-/// A backup has every event that was acknowledged before it began, with the positions of services, dead letters,
-/// scheduled events, keyed state and credentials. It copies only the events that the directory does not have yet.
+/// A backup contains every event acknowledged before it started, plus service positions, dead letters, scheduled
+/// events, keyed state and credentials. It is incremental: events already in the directory are not copied again.
 ///
 /// Each DIR can also be s3://BUCKET/PREFIX. The usual AWS_ variables set the credentials, the region and the endpoint.
 #[derive(Debug, clap::Args)]
@@ -51,18 +51,18 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct Args {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Directory or s3:// URL with the backups of this cluster; created if it does not exist
+    /// Directory or s3:// URL for this cluster's backups; created if it does not exist
     #[arg(required = true)]
     dir: Option<PathBuf>,
     #[command(flatten)]
     key: KeyFlag,
-    /// Afterwards, remove all but this many backups
+    /// After the backup, remove all but this many backups
     #[arg(long, value_name = "N")]
     keep: Option<NonZeroUsize>,
-    /// Copy all events and rows again, without the files of earlier backups
+    /// Copy all events and rows again instead of reusing files from earlier backups
     #[arg(long)]
     full: bool,
-    /// Bytes per second, so that the cluster keeps its speed; 0 for no limit
+    /// Rate limit in bytes per second, to avoid slowing the cluster down; 0 for no limit
     #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = parse_rate)]
     rate: u64,
 }
@@ -90,11 +90,11 @@ enum Command {
         key: KeyFlag,
     },
     Restore(restore::Args),
-    /// Save the erasures and revocations so far, so that a restore of an older backup does not undo them
+    /// Export all erasures and revocations so far, so that restoring an older backup does not undo them
     ///
-    /// An export is small, and can be made while a backup runs. It has digests instead of keys and secrets.
+    /// An export is small and can run during a backup. It contains digests instead of keys and secrets.
     Export {
-        /// Directory with the backups of this cluster, or any directory for `tidings backup restore --exports`
+        /// This cluster's backup directory, or any directory to pass to `tidings backup restore --exports`
         dir: PathBuf,
         #[command(flatten)]
         key: KeyFlag,
@@ -121,7 +121,7 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
         })?;
     let recorded = source.runtime.block_on(source.client.call(RecordBackup::request(&Empty {})));
     if let Err(error) = recorded {
-        output.warn(&format!("the backup is complete, but its metric is not updated: {error}"));
+        output.warn(&format!("the backup is complete, but its metric was not updated: {error}"));
     }
     let number = created.number;
     let time = time_text(created.time_ms);
@@ -158,7 +158,7 @@ fn export(context: &Context, dir: &Path, key: &KeyFlag) -> Result<(), CliError> 
         )
     })?;
     context.output.hint(
-        "a restore from this directory applies them; any other restore needs it as --exports",
+        "a restore from this directory applies them; for any other restore, pass it as --exports",
     );
     Ok(())
 }
@@ -220,10 +220,10 @@ fn list(context: &Context, dir: &Path, key: &KeyFlag, is_check: bool) -> Result<
     for (state, help) in [
         (
             "corrupted",
-            "copy the file back from another copy of the directory, or make a backup with --full",
+            "copy the file back from another copy of the directory, or run a backup with --full",
         ),
-        ("unreadable", "check the disk, or the connection and the permissions of the bucket"),
-        ("other_version", "keep that backup; the release that has written it can read it"),
+        ("unreadable", "check the disk, or the bucket's connection and permissions"),
+        ("other_version", "keep that backup; the release that wrote it can read it"),
     ] {
         let errors: Vec<_> = rows
             .iter()
@@ -241,7 +241,7 @@ fn list(context: &Context, dir: &Path, key: &KeyFlag, is_check: bool) -> Result<
         exports.into_iter().map(|export| export.content.map(|it| it.wall_ms)).collect();
     if let Some(newest_ms) = times.map_err(|error| failure(dir, &error))?.into_iter().max() {
         let time = time_text(newest_ms);
-        output.hint(&format!("the newest export of erasures and revocations is of {time}"));
+        output.hint(&format!("the newest export of erasures and revocations is from {time}"));
     }
     output.next_here(&[&format!("tidings backup restore {} --data NEW", key.arguments(dir))]);
     Ok(())

@@ -84,7 +84,7 @@ fn open_storage(location: &Path, access: Access) -> Result<Arc<dyn Storage>, Cli
             exit: 1,
             code: "T0622",
             what: format!("{text} is in use by another backup, a check, a restore or a node"),
-            help: "wait until that process has ended, or choose another directory".to_owned(),
+            help: "wait for that process to exit, or choose another directory".to_owned(),
         }),
         Err(error) => Err(failure(location, &error.into())),
     }
@@ -131,6 +131,6 @@ fn open_encrypted(_: &Path, _: Access, _: &str) -> Result<Arc<dyn Storage>, CliE
 fn missing_feature(what: &str) -> CliError {
     CliError::Usage {
         what: format!("this program was built without support for {what}"),
-        help: "install a package of tidings, or build it with `--features s3`",
+        help: "install a tidings package, or build it with `--features s3`",
     }
 }

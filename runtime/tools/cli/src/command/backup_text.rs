@@ -25,10 +25,10 @@ pub(crate) fn summary_text(summary: &Summary) -> String {
 /// Says from when on a restored or recovered cluster does not know what its lost cluster has retracted.
 pub(crate) fn known_until_text(erasures: &str, revocations: &str) -> String {
     if erasures == revocations {
-        return format!("knows no erasures and revocations after {erasures}");
+        return format!("has no record of erasures or revocations after {erasures}");
     }
     format!(
-        "lacks some erasures after {erasures}, and knows no erasures and revocations after {revocations}"
+        "lacks some erasures after {erasures}, and has no record of erasures or revocations after {revocations}"
     )
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn with_bar<T>(output: &Output, work: impl FnOnce(Progress<'_>) -> T)
 /// The error for work on this directory.
 pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
     let help = match error {
-        BackupError::NoBackup => "name the directory that `tidings backup` has written",
+        BackupError::NoBackup => "pass a directory written by `tidings backup`",
         BackupError::NoSuchBackup { .. } | BackupError::Interrupted { .. } => {
             "`tidings backup ls DIR` lists the backups"
         }
@@ -57,13 +57,13 @@ pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
             "choose a new directory; a restored or recovered cluster is a new cluster"
         }
         BackupError::NothingOfCluster { .. } | BackupError::ForeignExport { .. } => {
-            "with --exports, name a directory that `tidings backup` or `tidings backup export` has written for that cluster"
+            "with --exports, pass a directory that `tidings backup` or `tidings backup export` wrote for that cluster"
         }
         BackupError::CorruptedExport { .. } => {
             "copy the file back from another copy of the directory"
         }
         BackupError::SameCluster { .. } => {
-            "leave out --cluster, or create an id with `openssl rand -hex 16`"
+            "leave out --cluster, or generate an ID with `openssl rand -hex 16`"
         }
         BackupError::InvalidLocation { .. } => {
             "write s3://BUCKET/PREFIX, and check the AWS_ variables"

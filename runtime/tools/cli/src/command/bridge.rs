@@ -21,18 +21,18 @@ pub(crate) enum Command {
     Show(Name),
     /// Pause copying on all nodes; events stay at their source
     Pause(Name),
-    /// Resume copying at the first event that is not copied yet
+    /// Resume copying from the first event not yet copied
     Resume(Name),
     /// Print the SQL that creates the outbox and the inbox in PostgreSQL, for psql or your migration tool
     #[cfg(feature = "postgres")]
     OutboxSql(outbox::Roles),
-    /// Print a new secret for the signatures of a webhook
+    /// Print a new webhook signing secret
     WebhookSecret,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Name {
-    /// Name of the bridge, the outbox or the webhook
+    /// Name of the bridge, outbox or webhook
     bridge: String,
 }
 
@@ -45,7 +45,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             let bridges = context.client()?.call(ListBridges::request()).await?;
             output.list(&bridges, &HEADER, cells)?;
             if bridges.is_empty() {
-                output.hint("no bridges: docs/recipes/bridges.md, docs/recipes/outbox.md and docs/recipes/webhooks.md say how to configure them");
+                output.hint("no bridges: docs/recipes/bridges.md, docs/recipes/outbox.md and docs/recipes/webhooks.md explain how to configure them");
             } else {
                 output.next(&["tidings bridge show NAME"]);
             }

@@ -14,22 +14,22 @@ const OUTBOX_BEHIND: &str = "\nan outbox is behind, and its rows were not cancel
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Id of the event; with --service also TOPIC@OFFSET
+    /// Event ID; with --service, TOPIC@OFFSET also works
     #[arg(required_unless_present = "key")]
     id: Option<String>,
-    /// The service that is not to handle it; leave it out for a scheduled event
+    /// Service to cancel the event in; omit for a scheduled event
     #[arg(long)]
     service: Option<String>,
     /// Cancel all events with this key that the service has not settled
     #[arg(long, conflicts_with = "id", requires = "service")]
     key: Option<String>,
-    /// Settle events with steps at once, and skip their compensation
+    /// Settle events with steps immediately, skipping their compensation
     #[arg(long, requires = "service")]
     force: bool,
-    /// Only in this topic; other topics can have the same id
+    /// Look only in this topic; the same ID can occur in other topics
     #[arg(long)]
     topic: Option<String>,
-    /// The header `source` of a scheduled event, if its topic has this id from several sources; '' for none
+    /// A scheduled event's `source` header, if several sources used this ID in the topic; '' for none
     #[arg(long, conflicts_with = "service")]
     source: Option<String>,
 }
@@ -66,7 +66,7 @@ async fn cancel_scheduled(
     let result = server.call(CancelScheduled::request(id, query)).await;
     if matches!(&result, Err(ClientError::Refused(problem)) if problem.status == 404) {
         output
-            .hint("to cancel an event that is published already, name its service with --service");
+            .hint("to cancel an event that is already published, name its service with --service");
     }
     output.one(&result?, |done| {
         let behind = if done.is_outbox_behind { OUTBOX_BEHIND } else { "" };
@@ -103,9 +103,9 @@ fn describe(service: &str, done: &CancelledInfo, is_key: bool) -> String {
         }
         0 if done.refused > 0 => format!("nothing was cancelled in {service}"),
         0 if is_key => {
-            format!("nothing was cancelled: {service} has no such event of this key left")
+            format!("nothing was cancelled: {service} has no such event left for this key")
         }
-        0 => format!("too late: {service} has settled the event already"),
+        0 => format!("too late: {service} has already settled the event"),
         n_events => format!("{} cancelled in {service}", count_noun(n_events, "event")),
     };
     if done.outcome == CancellationOutcome::Cancelling {
@@ -116,7 +116,7 @@ fn describe(service: &str, done: &CancelledInfo, is_key: bool) -> String {
         text.push_str(&format!("\n{jobs} may run to the end: steps after a failed step count as a compensation, and only --force stops them"));
     }
     if done.was_running {
-        text.push_str("\na handler was running, and may have done a part of its work");
+        text.push_str("\na handler was running, and may have done part of its work");
     }
     if done.refused > 0 {
         let refused = count_noun(done.refused, "event");

@@ -27,57 +27,57 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The one way in which cells differ from one cluster.
-const ORDER: &str = "Services and clients stay as they are, with one exception: cells keep the order in which one \
-                     cell has sent the events of one key, also across topics, but no order between senders.";
+const ORDER: &str = "Services and clients work as before, with one exception: a key's events stay in the order \
+                     in which one cell sent them, even across topics, but there is no order between senders.";
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
     /// List all cells with their partitions, backlogs and moves
     ///
-    /// LAG counts the events that the services of a cell have yet to handle. UNSENT counts its events that the broker
-    /// has not confirmed, and UNREAD the messages that wait for it at the broker.
+    /// LAG counts events that a cell's services have yet to handle. UNSENT counts the cell's events that the broker has
+    /// not confirmed, and UNREAD the messages waiting for it at the broker.
     Ls,
     Move(MoveArgs),
     Retire(RetireArgs),
 }
 
-/// Retire a cell that owns no partition, so that no other cell waits for it
+/// Retire a cell that owns no partitions, so that other cells stop waiting for it
 ///
-/// It is refused while the cell has unsent events, answers, open requests, state or other work. Afterwards, stop the cell
-/// and delete its data; a cell of `tidings up` is stopped at once. No later cell can have its number.
+/// This is rejected while the cell has unsent events, answers, open requests, state or other work. Afterwards, stop the
+/// cell and delete its data; a cell started by `tidings up` is stopped immediately. Its number cannot be reused.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RetireArgs {
-    /// The number of the cell
+    /// Cell number
     #[arg(value_name = "CELL")]
     number: u16,
-    /// Also if the cell does not answer; all that only this cell has is then lost
+    /// Retire the cell even if it does not respond; any data held only by this cell is lost
     #[arg(long)]
     force: bool,
-    /// Only check it, and show what would end with the cell
+    /// Only run the checks, and show what would be lost with the cell
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Move partitions to another cell, with all that belongs to their keys
+/// Move partitions to another cell, along with all data for their keys
 ///
-/// The services go on meanwhile, and the moving keys pause only at the end. The cells finish a move also without this
-/// command. After any failure, repeat it with --partitions: it goes on, or finds the move done.
+/// Services keep running, and the moving keys pause only at the end. The cells finish the move even if this command
+/// exits. After any failure, run it again with --partitions: it resumes the move, or finds it already done.
 #[derive(Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("what").required(true).args(["partitions", "count", "abort"])))]
 pub(crate) struct MoveArgs {
-    /// The number of the cell that gets the partitions
+    /// Number of the destination cell
     #[arg(long, value_name = "CELL", required_unless_present = "abort")]
     to: Option<u16>,
-    /// These partitions, such as 3,5-8, whichever cells own them
+    /// Move these partitions, such as 3,5-8, from whichever cells own them
     #[arg(long, value_name = "LIST", value_parser = parse_partitions)]
     partitions: Option<Partitions>,
-    /// This many partitions of the asked cell
+    /// Move this many partitions from the cell you are connected to
     #[arg(long, value_name = "N")]
     count: Option<u16>,
     /// Only check the move, and show what would move
     #[arg(long)]
     dry_run: bool,
-    /// Give up the running moves, also one whose sender is gone; their partitions stay where they are
+    /// Abort running moves, even if the sending cell is gone; their partitions stay where they are
     #[arg(long, conflicts_with_all = ["to", "dry_run"])]
     abort: bool,
 }
@@ -122,7 +122,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                     output.next(&[&command]);
                     return Ok(());
                 }
-                output.hint(&format!("if this is interrupted, go on with `{command}`"));
+                output.hint(&format!("if this is interrupted, resume with `{command}`"));
                 request.partitions = Some(plan.partitions);
             }
             move_all(client, output, &MoveRequest { count: None, dry_run: false, ..request }).await
@@ -191,10 +191,10 @@ async fn follow(client: &NodeClient, output: &Output, begun: &MoveInfo) -> Resul
             }
             (None, Some(_), Some(_)) => break false,
             (None, None, _) => {
-                format!("cell {from} does not answer; the move goes on when it is back")
+                format!("cell {from} does not answer; the move resumes when it is back")
             }
             (None, _, None) => {
-                format!("cell {to} does not answer; the move goes on when it is back")
+                format!("cell {to} does not answer; the move resumes when it is back")
             }
         };
         if line != shown {
@@ -210,12 +210,12 @@ async fn follow(client: &NodeClient, output: &Output, begun: &MoveInfo) -> Resul
     if !is_aborted {
         return Ok(());
     }
-    let reason = last_obstacle.map(|it| format!(" after it had waited: {it}")).unwrap_or_default();
+    let reason = last_obstacle.map(|it| format!(" after waiting: {it}")).unwrap_or_default();
     Err(CliError::Node {
         exit: 1,
         code: "T0623",
         what: format!("the move from cell {from} to cell {to} was aborted{reason}"),
-        help: format!("cell {from} still has the partitions; repeat the command to begin again"),
+        help: format!("cell {from} still has the partitions; repeat the command to start over"),
     })
 }
 
@@ -246,7 +246,7 @@ async fn retire(context: &Context, request: RetireRequest) -> Result<(), CliErro
     if number == 1 && !launched.is_empty() {
         return Err(CliError::Usage {
             what: "`tidings up` needs cell 1, which has the settings and the dependencies of all cells".to_owned(),
-            help: "move the partitions of another cell to cell 1, and retire that one",
+            help: "move another cell's partitions to cell 1, and retire that one",
         });
     }
     let info = context.client_of_any_cell()?.call(RetireCell::request(&request)).await?;
@@ -267,9 +267,8 @@ async fn retire(context: &Context, request: RetireRequest) -> Result<(), CliErro
             ));
         }
     }
-    output.hint(
-        "no erasure covers it any more, so delete its data and its backups once it is stopped",
-    );
+    output
+        .hint("erasures no longer cover it, so delete its data and its backups once it is stopped");
     output.next(&["tidings cell ls"]);
     Ok(())
 }
@@ -299,7 +298,7 @@ fn plan_text(MovesInfo { to, arrived, moves, .. }: &MovesInfo) -> String {
 fn parse_partitions(text: &str) -> Result<Partitions, String> {
     let number = |text: &str| {
         let number = text.trim().parse().ok().filter(|&it: &u16| it < PARTITIONS_MAX);
-        number.ok_or_else(|| format!("{text:?} is no partition; write a list such as 3,5-8"))
+        number.ok_or_else(|| format!("{text:?} is not a partition; write a list such as 3,5-8"))
     };
     let mut partitions = Vec::new();
     for part in text.split(',') {

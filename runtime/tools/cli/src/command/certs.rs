@@ -20,30 +20,30 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::pem::parse_x509_pem;
 
 const ABOUT_CREATE: &str = "\
-Make certificates for the nodes of cluster.nodes
+Create certificates for the nodes in cluster.nodes
 
-Each node gets a directory with ca.crt, tls.crt and tls.key. The directory above has the certificate \
-authority; keep its ca.key, which makes certificates for more nodes. Certificates that exist stay, \
-unless you pass --renew.";
+Each node gets a directory with ca.crt, tls.crt and tls.key. The parent directory holds the certificate \
+authority; keep its ca.key to issue certificates for more nodes. Existing certificates are kept unless you pass \
+--renew.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     #[command(long_about = ABOUT_CREATE)]
-    /// Make certificates for the nodes of cluster.nodes
+    /// Create certificates for the nodes in cluster.nodes
     Create {
-        /// Directory for the certificates of all nodes; by default the directories of cluster.certs
+        /// Directory for all nodes' certificates; defaults to the directories in cluster.certs
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
-        /// Also replace the certificates that exist; running nodes read them within seconds
+        /// Also replace existing certificates; running nodes reload them within seconds
         #[arg(long)]
         renew: bool,
-        /// Make a new authority for the existing cluster with this id, as `tidings status` shows it
+        /// Create a new CA for the existing cluster with this ID, as shown by `tidings status`
         #[arg(long, value_name = "ID", value_parser = parse_cluster, conflicts_with = "renew")]
         cluster: Option<ClusterId>,
     },
-    /// Show node, cluster and validity of certificates
+    /// Show each certificate's node, cluster and validity period
     Show {
-        /// Directories with certificates; by default the directories of the configured nodes that exist here
+        /// Certificate directories; defaults to those of the configured nodes that exist on this machine
         #[arg(value_name = "DIR")]
         dirs: Vec<PathBuf>,
     },
@@ -79,8 +79,9 @@ pub(crate) fn run(context: &Context, command: Command) -> Result<(), CliError> {
                 authority.join(AUTHORITY_KEY).display()
             ));
             if renew || cluster.is_some() {
-                output
-                    .hint("\"Certificates\" in docs/operations/cluster.md says how to install them")
+                output.hint(
+                    "\"Certificates\" in docs/operations/cluster.md explains how to install them",
+                )
             } else {
                 output.next_here(&["tidings serve --config FILE --node 1"])
             }
@@ -107,8 +108,8 @@ fn configured_dirs(
     let nodes = context.load()?.config.cluster.nodes;
     if nodes.is_empty() {
         let what = "cluster.nodes is empty, so no node needs a certificate".to_owned();
-        let help = "name a file that has it, such as --config cluster-config/three-node.toml; `tidings \
-                    up` makes its own certificates";
+        let help = "pass a file that sets it, such as --config cluster-config/three-node.toml; `tidings \
+                    up` creates its own certificates";
         return Err(CliError::Usage { what, help });
     }
     let dir_of = |node: &NodeId| match dir {
@@ -149,7 +150,7 @@ fn check_authority(
         return Err(CliError::Usage { what, help: "name a new directory with --dir" });
     }
     if !has_authority && (renew || has_certificates) {
-        let what = format!("{dir} does not have the authority that has issued the certificates");
+        let what = format!("{dir} does not contain the authority that issued the certificates");
         let help = "run this where ca.crt and ca.key are, or name their directory with --dir";
         return Err(CliError::Usage { what, help });
     }
@@ -164,7 +165,7 @@ fn authority_dir(nodes: &[(NodeId, PathBuf)]) -> Result<PathBuf, CliError> {
         Some(parent) if !is_shared => Ok(Path::new(".").join(parent)),
         _ => Err(CliError::Usage {
             what: "cluster.certs is not a directory for each node".to_owned(),
-            help: "put {node} into it; or pass --dir, and copy from there to each machine",
+            help: "add {node} to the path; or pass --dir, and copy from there to each machine",
         }),
     }
 }

@@ -32,16 +32,16 @@ const SUSPEND_POLLS_MAX: usize = 100;
 pub(crate) enum Command {
     /// Kill nodes or instances, as a crash would
     Kill(Targets),
-    /// Suspend nodes or instances: nothing answers until they are revived
+    /// Suspend nodes or instances; they stop responding until revived
     Pause(Targets),
-    /// Start killed processes, continue suspended ones, reconnect partitioned nodes, and restart drained ones
+    /// Start killed processes, resume suspended ones, reconnect partitioned nodes, and restart drained ones
     Revive(ProcessNames),
     /// Cut the network between these nodes and the other nodes
     ///
     /// This replaces any earlier partition. Clients and instances can still reach every node.
     #[command(mut_arg("names", |arg| arg.help("A node, such as n1, or `leader`")))]
     Partition(Targets),
-    /// End a network partition
+    /// Heal a network partition
     Heal(ClusterFlags),
 }
 
@@ -273,7 +273,7 @@ fn show(context: &Context, cluster: &Cluster, rows: &[Done]) -> Result<(), CliEr
         let effect = if is_majority(cluster, n_running) {
             "a majority, so publishing and delivery continue"
         } else {
-            "no majority, so publishing and delivery wait"
+            "no majority, so publishing and delivery are blocked"
         };
         let state = if cluster.partitioned().is_empty() { "running" } else { "connected" };
         output.hint(&format!("{n_running} of {} {state}: {effect}", count_noun(n_nodes, "node")));

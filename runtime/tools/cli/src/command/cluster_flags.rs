@@ -17,7 +17,7 @@ const REPORT_HEADER: [&str; 5] = ["NAME", "PID", "URL", "ROLE", "STATE"];
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ClusterFlags {
-    /// Directory of the cluster
+    /// Cluster directory
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
     pub(super) dir: PathBuf,
 }
@@ -120,7 +120,7 @@ pub(super) fn tell_step(output: &Output, step: Step<'_>) {
             format!("{instance} is ready after {:.1} s", after.as_secs_f64())
         }
         Step::PermissionsReplaced(name) => {
-            format!("the credential {name} now has exactly the permissions of the project file")
+            format!("the credential {name} now has exactly the permissions in the project file")
         }
         Step::SecretReplaced(name) => {
             format!("the credential {name} has a new secret, and its old secret is no longer valid")
@@ -143,7 +143,7 @@ pub(super) fn waiting_for(Draining { name, waited, drain_timeout }: &Draining) -
 pub(super) fn how_stopped(stopped: &Stopped) -> String {
     let seconds = stopped.duration_ms as f64 / 1_000.0;
     match stopped.signal {
-        Some("KILL") => format!("killed, because it did not end within {seconds:.1} s"),
+        Some("KILL") => format!("killed, because it did not exit within {seconds:.1} s"),
         Some(_) => format!("after {seconds:.1} s"),
         None => "was not running".to_owned(),
     }

@@ -6,16 +6,16 @@ use tidings_command::context::Context;
 use tidings_command::error::CliError;
 
 const INSTALLATION: &str = "\
-To install the completions, add one line to a file, and start a new shell:
+To install the completions, add the line for your shell to its startup file, and start a new shell:
   bash  ~/.bashrc                   eval \"$(tidings completions bash)\"
   zsh   ~/.zshrc                    autoload -U compinit; compinit; eval \"$(tidings completions zsh)\"
   fish  ~/.config/fish/config.fish  tidings completions fish | source";
 
-/// Print the script with which a shell completes commands and flags
+/// Print a shell completion script
 #[derive(Debug, clap::Args)]
 #[command(after_help = INSTALLATION, arg_required_else_help = true)]
 pub(crate) struct Args {
-    /// The shell that will run the script
+    /// Shell to generate the script for
     shell: Shell,
 }
 

@@ -15,7 +15,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         flags: NodeFlags,
     },
-    /// Print a configuration file with all settings, their meanings and defaults
+    /// Print a configuration file that documents every setting and its default
     Reference,
 }
 

@@ -46,27 +46,27 @@ const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// Run a command for each event, as an instance of a service
 ///
-/// The command gets the event as one line of JSON on standard input. Exit code 0 acknowledges the event, and 65
-/// makes it a dead letter. After any other exit code it is retried, with the last line of standard error as its
-/// error. Start several instances to handle several keys at once. After SIGTERM or Ctrl-C the running command
-/// finishes; a second signal ends it.
+/// The command receives the event as one line of JSON on standard input. Exit code 0 acknowledges the event, and 65
+/// dead-letters it. Any other exit code retries it, and the last line of standard error is recorded as the error. Start
+/// several instances to handle keys in parallel. On SIGTERM or Ctrl-C, the running command is allowed to finish; a
+/// second signal stops it.
 ///
-/// A line such as `progress: 3/10 copying` on standard error shows operators how far the command has come. If the
-/// event is cancelled, the command gets SIGTERM.
+/// To report progress to operators, write a line such as `progress: 3/10 copying` to standard error. If the event is
+/// cancelled, the command receives SIGTERM.
 ///
-/// It sends the credential in TIDINGS_CLIENT__TOKEN, TIDINGS_CREDENTIAL or TIDINGS_CREDENTIAL_FILE.
+/// The credential is read from TIDINGS_CLIENT__TOKEN, TIDINGS_CREDENTIAL or TIDINGS_CREDENTIAL_FILE.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Name of the service; it is created if it does not exist
+    /// Name of the service; created if it does not exist
     #[arg(value_name = "SERVICE")]
     group: String,
-    /// Topic that the service reads, or a pattern such as 'orders.*' that also takes later topics; can be repeated
+    /// Topic to read, or a pattern such as 'orders.*' that also matches future topics; can be repeated
     #[arg(long = "topic", required = true, value_name = "TOPIC")]
     topics: Vec<String>,
-    /// Event type that the command gets; can be repeated. Without it, the command gets every type
+    /// Event type to handle; can be repeated. Defaults to all types
     #[arg(long = "type", value_name = "TYPE")]
     types: Vec<String>,
-    /// Time after which the event of an instance that has crashed is retried
+    /// How long before a crashed instance's event is retried
     #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = parse_duration)]
     lease: Duration,
     /// Stop after this many events
@@ -107,7 +107,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
             tokio::select! {
                 has_handled = &mut turn => break u64::from(has_handled?),
                 () = next_signal(&mut signals) => if std::mem::replace(&mut is_stopping, true) {
-                    context.output.hint("stopped at once; an unfinished event is retried");
+                    context.output.hint("stopped immediately; any unfinished event will be retried");
                     // This signals the command. The runtime would wait for its threads.
                     drop(turn);
                     std::process::exit(0);

@@ -32,13 +32,13 @@ pub(crate) enum Command {
     Create {
         #[command(flatten)]
         grants: Grants,
-        /// What it may do besides using its services and topics
+        /// What the credential may do besides using its services and topics
         #[arg(long, default_value = "service", value_parser = role_parser())]
         role: Role,
-        /// Events per second that it may publish and emit in the whole cluster
+        /// Cluster-wide limit on published and emitted events per second
         #[arg(long, value_name = "EVENTS", default_value = UNLIMITED)]
         publish_rate: Rate,
-        /// How long it is valid from now and after each rotation, such as 90d
+        /// Lifetime, counted from now and from each rotation, such as 90d
         #[arg(long, value_name = "DURATION", default_value = NEVER)]
         expires_in: Lifetime,
     },
@@ -46,34 +46,34 @@ pub(crate) enum Command {
     Ls,
     /// Show your own name, role and permissions
     Whoami,
-    /// Give a credential another role
+    /// Change a credential's role
     Role {
         /// Name of the credential
         #[arg(value_parser = parse_name)]
         name: CredentialName,
-        /// What it may do besides using its services and topics
+        /// What the credential may do besides using its services and topics
         #[arg(value_parser = role_parser())]
         role: Role,
     },
-    /// Add permissions, also for running instances
+    /// Add permissions; also applies to running instances
     Allow(Grants),
-    /// Withdraw permissions, also from running instances
+    /// Remove permissions; also applies to running instances
     Deny(Grants),
-    /// Set or lift the publish rate, also for running instances
+    /// Set or remove the publish rate limit; also applies to running instances
     Limit {
         /// Name of the credential
         #[arg(value_parser = parse_name)]
         name: CredentialName,
-        /// Events per second that it may publish and emit in the whole cluster, or 'unlimited'
+        /// Cluster-wide limit on published and emitted events per second, or 'unlimited'
         #[arg(long, value_name = "EVENTS")]
         publish_rate: Rate,
     },
-    /// Set or lift the expiry, and keep the secret
+    /// Set or remove the expiry without changing the secret
     Expire {
         /// Name of the credential
         #[arg(value_parser = parse_name)]
         name: CredentialName,
-        /// How long it is valid from now and after each rotation, such as 90d, or 'never' to lift the expiry
+        /// Lifetime, counted from now and from each rotation, such as 90d; or 'never' to remove the expiry
         #[arg(long = "in", value_name = "DURATION")]
         lifetime: Lifetime,
     },
@@ -93,7 +93,7 @@ pub(crate) enum Command {
         #[arg(value_parser = parse_name)]
         name: CredentialName,
     },
-    /// Show who has changed what
+    /// Show who changed what
     Audit(audit::Args),
 }
 
@@ -122,18 +122,18 @@ const HEADER: [&str; 10] = [
 /// A credential, and permissions that it gains or loses.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Grants {
-    /// Name of the credential, usually the name of its program or person
+    /// Name of the credential, usually that of the program or person using it
     #[arg(value_parser = parse_name)]
     name: CredentialName,
     /// A service and the topics that it reads; repeat the flag for more services. A service that has only cron schedules
     /// reads tidings.schedules
     #[arg(long, value_name = "SERVICE=TOPIC,...")]
     consume: Vec<Consume>,
-    /// Topics to publish to. In all flags, a topic can be a prefix such as 'orders.*'
+    /// Topics to publish to. Every flag also accepts a topic prefix such as 'orders.*'
     #[arg(long, value_name = "TOPIC,...", value_delimiter = ',')]
     publish: Vec<TopicPattern>,
-    /// Topics that it owns: it publishes to them, and its schemas come first. A team also reads, changes and
-    /// removes them
+    /// Topics that the credential owns: it can publish to them, and its schemas take precedence. The team role can also
+    /// read, change and remove them
     #[arg(long, value_name = "TOPIC,...", value_delimiter = ',')]
     own: Vec<TopicPattern>,
 }
@@ -247,7 +247,7 @@ fn explain_use(output: &Output, name: &CredentialName, permissions: &Permissions
 fn print_secret(output: &Output, issued: &IssuedCredential) -> Result<(), CliError> {
     output.one(issued, |issued| issued.secret.clone())?;
     let name = &issued.credential.name;
-    output.hint(&format!("keep this secret of the credential {name}: it cannot be shown again"));
+    output.hint(&format!("save this secret for the credential {name}: it cannot be shown again"));
     if let Some(time) = &issued.credential.expires_at {
         output.hint(&format!("it expires at {time}, and `tidings status` warns before that"));
     }
@@ -263,7 +263,7 @@ async fn change(
     let shown = client.call(ShowCredential::request(name.as_str())).await?.permissions;
     let permissions = edit(shown.parse().ok_or_else(|| CliError::Usage {
         what: format!("this version does not know the role of {name}; nothing was changed"),
-        help: "use the command of the version that the nodes run",
+        help: "use the version of tidings that the nodes run",
     })?)?;
     let changed = client.call(SetPermissions::request(name.as_str(), &permissions.into())).await?;
     context.output.one(&changed, |changed| table(&HEADER, [cells(changed)].into_iter()))?;
@@ -276,7 +276,7 @@ impl Grants {
     /// The credential to change, if any permission is named.
     fn checked_name(&self) -> Result<&CredentialName, CliError> {
         if self.consume.is_empty() && self.publish.is_empty() && self.own.is_empty() {
-            let what = "no permission is named".to_owned();
+            let what = "no permission was specified".to_owned();
             return Err(CliError::Usage {
                 what,
                 help: "add --consume SERVICE=TOPIC, --publish TOPIC or --own TOPIC",
@@ -395,9 +395,10 @@ impl FromStr for Lifetime {
         }
         match NonZeroU64::new(millis(parse_duration(text)?)) {
             Some(lifetime_ms) => Ok(Self(Some(lifetime_ms))),
-            None => {
-                Err("expected a time such as 90d; `revoke` ends a credential at once".to_owned())
-            }
+            None => Err(
+                "expected a duration such as 90d; `revoke` invalidates a credential immediately"
+                    .to_owned(),
+            ),
         }
     }
 }
@@ -409,12 +410,12 @@ fn parse_name(text: &str) -> Result<CredentialName, BadName> {
 fn role_parser() -> impl TypedValueParser<Value = Role> {
     let value = |role: Role| {
         PossibleValue::new(role.as_str()).help(match role {
-            Role::Service => "Nothing more",
+            Role::Service => "Nothing else",
             Role::Metrics => "Read /metrics",
-            Role::Viewer => "Look at the cluster, without payloads, state and error texts",
-            Role::Reader => "Look at the cluster, with payloads, state and error texts",
+            Role::Viewer => "View the cluster, except payloads, state and error messages",
+            Role::Reader => "View the cluster, including payloads, state and error messages",
             Role::Team => {
-                "Look like a viewer, and read and operate its services and the topics that it owns"
+                "Everything a viewer can do, plus read and operate its own services and topics"
             }
             Role::Admin => "Do everything",
         })

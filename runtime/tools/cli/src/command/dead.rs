@@ -28,7 +28,7 @@ use crate::command::publish::{content, given};
 pub(crate) enum Command {
     /// List dead letters
     Ls {
-        /// Only dead letters of this service
+        /// List only this service's dead letters
         #[arg(value_name = "SERVICE")]
         group: Option<String>,
         #[command(flatten)]
@@ -54,10 +54,10 @@ pub(crate) enum Command {
         event: EventRef,
         /// The new payload as JSON, or - for standard input
         payload: String,
-        /// The payload is base64, for data that is not JSON
+        /// Read the payload as base64, for data that is not JSON
         #[arg(long)]
         base64: bool,
-        /// What happens to the recorded steps; required if the dead letter has any
+        /// What to do with the recorded steps; required if the dead letter has any
         #[arg(long, value_enum)]
         steps: Option<StepsArg>,
     },
@@ -98,7 +98,7 @@ pub(crate) enum Command {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum StepsArg {
-    /// A redrive gets their results
+    /// A redrive reuses their results
     Keep,
     /// A redrive repeats their calls, with new idempotency keys
     Discard,
@@ -257,7 +257,10 @@ fn show(dead_letter: &DeadLetterInfo) -> String {
         "{group} dead-lettered it at {dead_at} after {attempts}: {reason}\n{message}\n\n{event}"
     );
     if let Some(original) = &dead_letter.original {
-        text.push_str(&format!("\nedited; published was\n{}", event_text::content(original)));
+        text.push_str(&format!(
+            "\nedited; originally published as\n{}",
+            event_text::content(original)
+        ));
     }
     for step in &dead_letter.steps {
         text.push_str(&format!("\n  {}", step_line(step)));

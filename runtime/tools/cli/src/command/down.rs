@@ -10,7 +10,7 @@ use crate::command::cluster_flags::{
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Remove the cluster with its data
+    /// Delete the cluster and its data
     #[arg(long)]
     wipe: bool,
     #[command(flatten)]
@@ -32,7 +32,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     if args.wipe {
         if clusters.iter().any(|cluster| cluster.cell().is_some()) {
             output.hint(
-                "the broker keeps the data of these cells; delete it there, or give new cells another cell.name",
+                "the broker still holds these cells' data; delete it there, or give new cells a different cell.name",
             );
         }
         // The directory of the first cell contains the others.

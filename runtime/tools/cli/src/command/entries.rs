@@ -23,13 +23,13 @@ pub(crate) struct Args {
     /// Only names that start with this text
     #[arg(long)]
     prefix: Option<String>,
-    /// Only this name and larger names
+    /// Start at this name (inclusive)
     #[arg(long, value_name = "NAME", allow_hyphen_values = true)]
     from: Option<String>,
-    /// Only names that are smaller than this name
+    /// Stop before this name (exclusive)
     #[arg(long, value_name = "NAME", allow_hyphen_values = true)]
     to: Option<String>,
-    /// Begin with the largest name
+    /// List in descending order
     #[arg(long)]
     reverse: bool,
     /// Maximum number of entries to list
@@ -67,12 +67,12 @@ pub(super) async fn run(client: &NodeClient, output: &Output, args: Args) -> Res
         let (flag, name) = if reverse { ("--to", &last.name) } else { ("--from", &next.name) };
         let name = shell_quote(&printable(name));
         output.hint(&format!(
-            "the map has {} entries: raise --limit, or go on with {flag} {name}",
+            "the map has {} entries: raise --limit, or continue with {flag} {name}",
             count(n_all)
         ));
     } else if entries.is_empty() {
         output.hint(if n_all > 0 {
-            "no entry has such a name"
+            "no entry has a matching name"
         } else {
             "the key has no map with this name"
         });

@@ -27,18 +27,18 @@ const NAMED_MAX: usize = 10;
 /// erasure.
 const EXPORT: &str = "tidings backup export DIR";
 
-/// Erase the events, dead letters, replies, asks and state of keys, such as a customer's
+/// Erase a key's events, dead letters, replies, asks and state, such as a customer's
 ///
-/// Once the command has answered, no read returns the data. Each node then wipes the bytes from its files, by default
-/// within an hour. Offsets stay, and later events of the keys are ordinary. Older backups still have the data;
-/// after `tidings backup export`, their restore leaves it out.
-/// Without --topic and --service, the keys are erased everywhere, and among cells in all of them.
+/// Once the command returns, the data can no longer be read. Each node then wipes the bytes from its files, by default
+/// within an hour. Offsets do not change, and later events with these keys are handled normally. Older backups still
+/// contain the data; run `tidings backup export` so that a restore leaves it out. Without --topic and --service, the
+/// keys are erased everywhere, in all cells.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// A key to erase; can be repeated
     #[arg(long = "key", value_name = "KEY", required_unless_present_any = ["keys_from", "pending"])]
     keys: Vec<String>,
-    /// A file with one key in each line, which keeps the keys out of the history of your shell
+    /// File with one key per line, which keeps the keys out of your shell history
     #[arg(long, value_name = "FILE")]
     keys_from: Option<PathBuf>,
     /// A topic or a pattern such as 'orders.*'; can be repeated [default: the topics that the services read]
@@ -47,22 +47,22 @@ pub(crate) struct Args {
     /// A service or a pattern whose state is erased; can be repeated [default: the services that read the topics]
     #[arg(long = "service", value_name = "SERVICE")]
     groups: Vec<String>,
-    /// Also erase events that a service has not handled yet; it will never get them
+    /// Also erase events that a service has not handled yet; it will never receive them
     #[arg(long)]
     discard_unhandled: bool,
-    /// Only count the data; this reads all events of the topics
+    /// Only count the data; this reads every event in the topics
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
-    /// Let the nodes wipe their files now, and wait until all of them have done so
+    /// Wipe the files now, and wait until every node has finished
     #[arg(long)]
     wait: bool,
-    /// Only in the asked cell, although other cells can have the keys too
+    /// Erase only in the cell you are connected to, even though other cells may hold the keys too
     #[arg(long)]
     this_cell: bool,
-    /// Do not ask for confirmation; without a terminal, the command never asks
+    /// Skip the confirmation prompt, which only appears in a terminal
     #[arg(short, long)]
     yes: bool,
-    /// List the erasures that some node has not wiped yet
+    /// List erasures that are not yet wiped on every node
     #[arg(long, conflicts_with_all = ["keys", "keys_from", "topics", "groups", "discard_unhandled", "dry_run", "wait"])]
     pending: bool,
 }
@@ -95,7 +95,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     if !dry_run && !args.yes && can_ask(output) {
         let preview = EraseRequest { dry_run: true, count_events: Some(false), ..request.clone() };
         output.hint(&describe(&erase(client, output, preview).await?));
-        confirm(output, "Erase for good?")?;
+        confirm(output, "Erase permanently?")?;
     }
     let erased = erase(client, output, request).await?;
     output.one(&erased, describe)?;
@@ -121,7 +121,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         && erased.found.iter().any(|it| it.kind == ErasedKind::UnhandledEvents)
     {
         output.hint(
-            "the unhandled events would refuse the erasure, unless you add --discard-unhandled",
+            "the unhandled events would block the erasure, unless you add --discard-unhandled",
         );
     }
     Ok(())
@@ -139,20 +139,19 @@ fn warn_of_brokers(output: &Output, copies: &[BrokerCopyInfo]) {
                 format!("\n  {remote} at {url}, until {time}: {contents}")
             }
             (Some(contents), None) => {
-                format!("\n  {remote} at {url}, without a known limit of age: {contents}")
+                format!("\n  {remote} at {url}, with no known age limit: {contents}")
             }
             (None, _) => {
-                let risk =
-                    if *is_source { "; events that wait there can still arrive" } else { "" };
+                let risk = if *is_source { "; events queued there can still arrive" } else { "" };
                 format!("\n  {remote} at {url} (topic {topic}), until it is deleted there{risk}")
             }
         };
     }
     if copies.iter().any(|copy| copy.contents.is_some()) {
-        text += "\nThe broker deletes the messages of the channels after cell.retention. Do not delete them earlier.";
+        text += "\nThe broker deletes the channels' messages after cell.retention. Do not delete them earlier.";
     }
     if copies.iter().any(|copy| copy.contents.is_none()) {
-        text += "\nDelete the keys from its topics with the tools of the broker.";
+        text += "\nDelete the keys from its topics with the broker's own tools.";
     }
     if copies.iter().any(|copy| copy.is_source) {
         text += " Wait until `tidings bridge ls` shows no lag, and then repeat this command in each \
@@ -180,7 +179,7 @@ fn keys_in(text: &str) -> Result<Vec<String>, String> {
         if line == line.trim() {
             Ok(line.to_owned())
         } else {
-            Err(format!("line {number} begins or ends with a blank; give such a key with --key"))
+            Err(format!("line {number} starts or ends with whitespace; pass such a key with --key"))
         }
     };
     lines.filter(|(_, line)| !line.is_empty()).map(key).collect()
@@ -253,8 +252,7 @@ async fn erase_part(
     };
     bar.iter().for_each(|bar| bar.finish_and_clear());
     if result.is_err() && retries.may_have_changed && !request.dry_run {
-        output
-            .warn("an interrupted attempt may have erased a part of the data; repeat the command");
+        output.warn("an interrupted attempt may have erased part of the data; repeat the command");
     }
     result
 }
@@ -271,7 +269,7 @@ async fn await_wipe(
         let nodes = waiting_for(erasure, &list);
         if nodes != shown && !nodes.is_empty() {
             let cell = query.cell.map(|cell| format!(" in cell {cell}")).unwrap_or_default();
-            output.hint(&format!("waiting for {nodes}{cell}; the wipe goes on after Ctrl-C"));
+            output.hint(&format!("waiting for {nodes}{cell}; the wipe continues after Ctrl-C"));
             shown = nodes;
         }
         sleep(POLL_INTERVAL).await;

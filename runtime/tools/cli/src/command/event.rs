@@ -24,9 +24,9 @@ use crate::command::{event_tree, reply, scheduled};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show how each service handled an event, and the chain of an event or a key
+    /// Show how each service handled an event, and the event chain of an event or key
     Show(Args),
-    /// Wait for the reply to a request that is stored already
+    /// Wait for the reply to a request that is already stored
     Reply(reply::Args),
     #[command(flatten)]
     Scheduled(scheduled::Command),
@@ -34,10 +34,10 @@ pub(crate) enum Command {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Id of the event, or TOPIC@OFFSET unless a broker stores the topic
+    /// Event ID, or TOPIC@OFFSET unless the topic is stored on a broker
     #[arg(required_unless_present = "key")]
     id: Option<String>,
-    /// Look for the id only in this topic; other topics can have the same id
+    /// Look only in this topic; the same ID can occur in other topics
     #[arg(long)]
     topic: Option<String>,
     /// Show the chains of the newest events with this key, in all topics

@@ -25,13 +25,13 @@ use crate::command::{group_forget, group_seek, group_set, group_text};
 pub(crate) enum Command {
     /// List services, including bridges and the copies of broadcast services
     Ls,
-    /// Show one service: its subscriptions, the keys and tenants that wait, and its event types
+    /// Show one service: its subscriptions, waiting keys and tenants, and event types
     Show {
         /// Name of the service
         #[arg(value_name = "SERVICE")]
         group: String,
     },
-    /// Change how much state and how many dead letters a service may keep; a lower limit deletes nothing
+    /// Set a service's state and dead-letter limits; lowering a limit deletes nothing
     Set(group_set::Args),
     /// Stop delivery to a service until it is resumed; new events queue up
     Pause(PauseArgs),
@@ -58,15 +58,15 @@ pub(crate) enum Command {
         /// Current name of the service
         #[arg(value_name = "SERVICE")]
         group: String,
-        /// Name under which you will deploy it next
+        /// Name that you will deploy it under next
         new_name: String,
     },
-    /// Remove a service that is not running, with its positions and dead letters
+    /// Remove a stopped service, with its positions and dead letters
     Rm {
         /// Name of the service
         #[arg(value_name = "SERVICE")]
         group: String,
-        /// Also remove a stateful service, with the state and the timers of all its keys
+        /// Allow removing a stateful service, and delete the state and timers of all its keys
         #[arg(long)]
         delete_state: bool,
         /// Only show what would be removed
@@ -79,7 +79,7 @@ pub(crate) enum Command {
         #[arg(value_name = "SERVICE")]
         group: String,
     },
-    /// Retry events now, including the events of paused keys; one more attempt each
+    /// Retry events now, including those of paused keys; one extra attempt each
     Retry {
         /// Name of the service
         #[arg(value_name = "SERVICE")]
@@ -87,19 +87,19 @@ pub(crate) enum Command {
         /// The events, each as TOPIC@OFFSET
         #[arg(required_unless_present = "all")]
         events: Vec<EventRef>,
-        /// All events of the service
+        /// Retry all of the service's events
         #[arg(long, conflicts_with = "events")]
         all: bool,
     },
-    /// Give one event up: it becomes a dead letter now, also while it is retried or runs. Later
-    /// events of its key wait only until a running attempt has ended
+    /// Dead-letter an event now, even if it is running or retrying. Later events with its key wait only for a running
+    /// attempt to finish
     DeadLetter {
         /// Name of the service
         #[arg(value_name = "SERVICE")]
         group: String,
         /// The event, as TOPIC@OFFSET
         event: EventRef,
-        /// Why, for whoever finds the dead letter
+        /// Reason to record in the dead letter
         #[arg(long)]
         reason: String,
     },
@@ -110,7 +110,7 @@ pub(crate) struct PauseArgs {
     /// Name of the service
     #[arg(value_name = "SERVICE")]
     group: String,
-    /// Only in the asked cell, and not in all cells
+    /// Apply only to the cell you are connected to, not to all cells
     #[arg(long)]
     this_cell: bool,
 }
@@ -237,7 +237,7 @@ async fn remove(
         format!("service {} with {state}{lag} and {dead_letters} {}", group.name, removed(dry_run))
             + &side_effects_text(also_discards, dry_run)
     })?;
-    output.hint("a service that starts again under this name gets all retained events again, and repeats its emitted events and requests");
+    output.hint("a service that starts again under this name receives all retained events again, and repeats its emitted events and requests");
     output.next(&["tidings service ls"]);
     Ok(())
 }
@@ -271,7 +271,7 @@ async fn dead_letter(
     let body = DeadLetterRequest { topic, partition, offset, reason: reason.to_owned() };
     let dead_letter = client.call(AddDeadLetter::request(group, &body)).await?;
     output.one(&dead_letter, |_| {
-        format!("{event} is a dead letter of {group} now; later events of its key go on")
+        format!("{event} is now a dead letter of {group}; later events with its key can proceed")
     })?;
     output.next(&[&format!("tidings dead show {group} {event}")]);
     Ok(())

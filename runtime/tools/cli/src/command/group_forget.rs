@@ -20,10 +20,10 @@ pub(crate) struct Args {
     /// Forget the type only for this topic or pattern, as `tidings service show` lists it
     #[arg(long)]
     topic: Option<String>,
-    /// Only show how many events wait for the type
+    /// Only show how many events are waiting for the type
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for confirmation; without a terminal, the command never asks
+    /// Skip the confirmation prompt, which only appears in a terminal
     #[arg(short, long)]
     yes: bool,
 }
@@ -57,7 +57,7 @@ fn describe(forgotten: &ForgetInfo) -> String {
     let topics = topics.join(", ");
     format!(
         "{group} {forgets} {kind} in {topics}\nwaiting for this type: {} in {}, of {} in all\nevents of this \
-         type, also later ones, {will} be acknowledged unhandled; other events {will} be delivered\n\
+         type, including future ones, {will} be acknowledged unhandled; other events {will} be delivered\n\
          unfinished jobs of this type {will} lose their steps, and requests {will} get no reply\n\
          if the service handles the type in another version or topic, they {will} become dead letters instead",
         count_noun(*waiting_events, "event"),

@@ -22,17 +22,16 @@ pub(crate) struct Args {
     /// when events were stored
     #[arg(long, required_unless_present = "reset_state")]
     to: Option<String>,
-    /// Move a stateful service backwards with its state: events change it a second time
+    /// Rewind a stateful service but keep its state; events are applied to it a second time
     #[arg(long)]
     keep_state: bool,
-    /// Delete all state, timers and dead letters of a stateful service, and deliver all retained events of all
-    /// its topics again
+    /// Delete a stateful service's state, timers and dead letters, and redeliver every retained event in its topics
     #[arg(long, conflicts_with_all = ["topic", "to", "keep_state"])]
     reset_state: bool,
-    /// Let events that were handled before emit again; other services then get those events a second time
+    /// Let previously handled events emit again; other services then receive those events a second time
     #[arg(long)]
     emit_again: bool,
-    /// Only in the asked cell, and not in all cells; an offset and --reset-state imply it
+    /// Apply only to the cell you are connected to, not to all cells; implied by an offset or --reset-state
     #[arg(long)]
     this_cell: bool,
     /// Only show how many events would be redelivered or skipped
@@ -79,7 +78,7 @@ fn describe_reset(group: &str, reset: &ResetInfo, emits_again: bool) -> String {
         if *missing > 0 {
             let events = count_noun(*missing, "event");
             text.push_str(&format!(
-                "; retention, compaction or erasure has removed {events}, which the state {will} lack"
+                "; retention, compaction or erasure removed {events}, which the state {will} lack"
             ));
         }
     }
@@ -102,7 +101,7 @@ fn describe_reset(group: &str, reset: &ResetInfo, emits_again: bool) -> String {
 fn describe_emits(n_silent: u64, emits_again: bool, will: &str) -> String {
     if emits_again {
         return format!(
-            "\nHandlers {will} emit again, with the same ids; only a service with an inbox leaves such events out"
+            "\nHandlers {will} emit again, with the same IDs; only a service with an inbox deduplicates such events"
         );
     }
     if n_silent == 0 {
@@ -128,9 +127,7 @@ fn describe_cancelled(n_cancelled: u64, n_forgotten: u64, will: &str) -> String 
 }
 
 fn only_in(cell: u16) -> String {
-    format!(
-        "\nThis covers only the keys of cell {cell}; repeat it in each other cell for their keys"
-    )
+    format!("\nThis covers only the keys of cell {cell}; repeat it in every other cell")
 }
 
 fn describe_seek(group: &str, seek: &SeekInfo, emits_again: bool) -> String {

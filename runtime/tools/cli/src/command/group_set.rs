@@ -16,11 +16,11 @@ pub(crate) struct Args {
     /// Name of the service
     #[arg(value_name = "SERVICE")]
     group: String,
-    /// From this size on, events wait if they make a state larger: a size of at least 1MiB, or `default` for
-    /// only the disk quota
+    /// State size limit; once it is reached, events that would grow the state wait. At least 1MiB, or `default` to
+    /// apply only the disk quota
     #[arg(long, group = "limits", value_name = "SIZE")]
     state_bytes: Option<String>,
-    /// From this size on, events wait instead of becoming dead letters: a size of at least 1MiB, or
+    /// Dead-letter size limit; once it is reached, events wait instead of being dead-lettered. At least 1MiB, or
     /// `default` for 4GiB
     #[arg(long, group = "limits", value_name = "SIZE")]
     dead_letter_bytes: Option<String>,

@@ -59,7 +59,7 @@ fn patterns(group: &ServiceInfo) -> Option<String> {
             if scope.allowed.is_empty() { "nothing".into() } else { scope.allowed.join(", ") };
         text += &format!("\nallowed to {}: {allowed}", scope.credentials.join(" and "));
     } else if scope.allowed.is_empty() {
-        text += "\nthey get no further topics until the service starts with a valid credential";
+        text += "\nthey match no new topics until the service starts with a valid credential";
     }
     if let n_unread @ 1.. = scope.topics_without_capacity + scope.topics_disputed {
         text += &format!(

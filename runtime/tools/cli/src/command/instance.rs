@@ -26,7 +26,7 @@ pub(crate) async fn list(context: &Context) -> Result<(), CliError> {
     output.list(&instances, &HEADER, |instance| cells(instance, usize::MAX))?;
     if instances.is_empty() {
         output.hint(
-            "no instances: a program becomes one with TIDINGS_CONNECT and TIDINGS_CREDENTIAL",
+            "no instances: to run a program as an instance, set TIDINGS_CONNECT and TIDINGS_CREDENTIAL",
         );
         output.next(&["tidings credential create --help"]);
     } else if instances.iter().all(|it| it.state == InstanceState::Ready && it.silent_ms.is_none())

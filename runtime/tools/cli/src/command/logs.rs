@@ -18,10 +18,10 @@ pub(crate) struct Args {
     /// A node, an instance or all instances of a service, such as n1, billing.2 or billing
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
-    /// Print new lines until Ctrl-C
+    /// Keep printing new lines until Ctrl-C
     #[arg(short, long)]
     follow: bool,
-    /// Number of lines to start with, counted from the end
+    /// Number of recent lines to print first
     #[arg(short = 'n', long, value_name = "N", default_value_t = 100)]
     lines: usize,
     #[command(flatten)]

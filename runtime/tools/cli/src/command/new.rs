@@ -16,13 +16,13 @@ const NAME_BYTES_MAX: usize = 40;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Name of the service and of its new folder, such as billing
+    /// Name of the service and its new directory, such as billing
     #[arg(value_parser = parse_name)]
     name: String,
-    /// Language of the service, or django for a project in that framework
+    /// Language of the service, or django for a Django project
     #[arg(long)]
     lang: Language,
-    /// Leave the node out of a service in Rust, so that it builds faster
+    /// Build a Rust service without the embedded node, so that it compiles faster
     #[arg(long)]
     thin: bool,
 }
@@ -110,7 +110,7 @@ pub(crate) fn run(context: &Context, Args { name, lang, thin }: Args) -> Result<
         _ if thin => {
             return Err(CliError::Usage {
                 what: "--thin is only for --lang rust".to_owned(),
-                help: "leave it out: a service in Python or TypeScript never contains a node",
+                help: "leave it out: Python and TypeScript services never embed a node",
             });
         }
         Language::Python => PYTHON,
@@ -161,7 +161,7 @@ fn parse_name(name: &str) -> Result<String, String> {
         ));
     }
     if name == "tidings" {
-        return Err("the library has this name".to_owned());
+        return Err("this name is taken by the library".to_owned());
     }
     Ok(name.to_owned())
 }
@@ -178,7 +178,7 @@ fn find_checkout(template: &Template) -> Result<&'static Path, CliError> {
     let checkout = checkout.filter(|it| it.join(template.library_in_checkout).is_dir());
     checkout.ok_or_else(|| CliError::Usage {
         what: format!("the library is missing: this installation has no {}", template.packed),
-        help: "install a whole package, with its folders bin and share; or build tidings in a checkout",
+        help: "install the complete package, including its bin and share directories; or build tidings from a checkout",
     })
 }
 

@@ -32,7 +32,7 @@ pub(crate) fn create<T>(
     if !entries(dir)?.is_empty() {
         return Err(CliError::Usage {
             what: format!("{} is not empty; nothing was changed", dir.display()),
-            help: "choose a new directory, or move this one away: it may have events that are nowhere else",
+            help: "choose a new directory, or move this one away: it may contain events that exist nowhere else",
         });
     }
     let node = context.load()?.config.node.id;
@@ -75,8 +75,9 @@ fn entries(dir: &Path) -> Result<Vec<OsString>, CliError> {
 /// Says how the new cluster differs from the old cluster, and how it is started.
 pub(crate) fn explain(context: &Context, dir: &Path, summary: &Summary) {
     let output = &context.output;
-    output
-        .hint("stop all nodes of the old cluster for good: two of them can still form a majority");
+    output.hint(
+        "permanently stop all of the old cluster's nodes: two of them can still form a majority",
+    );
     output.hint(
         "restart every instance; it needs an empty data directory, and a credential that `tidings credential ls` still shows",
     );
@@ -86,7 +87,7 @@ pub(crate) fn explain(context: &Context, dir: &Path, summary: &Summary) {
             "broadcast services read their topics again; the new directory lacks their {positions}"
         ));
     }
-    output.hint("offsets after this state are used again for new events; docs/operations/backup.md shows how to grow to three nodes");
+    output.hint("offsets after this state are reused for new events; docs/operations/backup.md shows how to grow to three nodes");
     let serve = format!("tidings serve --data {}", shell_quote(&dir.display().to_string()));
     // `tidings up` continues with the data of a lone node only in this place.
     let up = dir.ends_with(".tidings").then_some("tidings up -n 3");

@@ -34,28 +34,28 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) enum Command {
     /// List the nodes, and whether each one is safe to stop
     Ls,
-    /// Prepare a new node for the cluster of `tidings up`: its id, certificate and settings
+    /// Prepare a new node's ID, certificate and settings for a cluster started by `tidings up`
     Add {
         #[command(flatten)]
         cluster: ClusterFlags,
     },
-    /// Remove nodes for good. Their ids are never used again
+    /// Remove nodes permanently. Their IDs are never reused
     Remove {
         /// Name of a node, such as n4
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<NodeId>,
     },
-    /// Replace a lost or corrupted node with a new one that has joined
+    /// Replace a lost or corrupted node with a new one that has already joined
     Replace {
-        /// The node that is removed for good
+        /// The node to remove permanently
         #[arg(value_name = "NODE")]
         node: NodeId,
         /// The new node, which takes over its vote
         #[arg(long, value_name = "NODE")]
         with: NodeId,
     },
-    /// Stop waiting for lost nodes, if `tidings status` says that a node waits for them before it
-    /// votes. Acknowledged events that only they have are lost
+    /// Stop waiting for lost nodes, when `tidings status` reports that a node needs them before it can vote.
+    /// Acknowledged events held only by those nodes are lost
     ContinueWithout {
         /// Name of a node that will not come back, such as n1
         #[arg(required = true, value_name = "NODE")]
@@ -63,19 +63,19 @@ pub(crate) enum Command {
     },
     Check(node_check::Args),
     Recover(recover::Args),
-    /// Let a node finish its events and hand over its work, before it is stopped
+    /// Let a node finish its events and hand over its work before you stop it
     Drain {
         /// The node, for example n2
         #[arg(value_name = "NODE")]
         node: NodeId,
     },
-    /// Say whether the cluster can go on without a node; exit with 3 if not
+    /// Check whether the cluster can keep running without a node; exit with 3 if not
     SafeToStop {
         /// The node, for example n2
         #[arg(value_name = "NODE")]
         node: NodeId,
     },
-    /// Certificates of nodes: create, show
+    /// Node certificates: create, show
     #[command(subcommand)]
     Certs(certs::Command),
 }
@@ -105,12 +105,14 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             let server = context.client()?;
             if find(&server, node).await?.state != NodeState::Up {
                 return Err(CliError::Usage {
-                    what: format!("{node} does not run, so there is nothing to drain"),
-                    help: "`tidings node ls` shows which nodes run",
+                    what: format!("{node} is not running, so there is nothing to drain"),
+                    help: "`tidings node ls` shows which nodes are running",
                 });
             }
             drain(context, node).await?;
-            output.hint("it stays a replica until it is stopped, and works again after a restart");
+            output.hint(
+                "it stays a replica until it is stopped, and takes on work again after a restart",
+            );
             let nodes = server.call(ListNodes::request()).await?;
             if nodes.iter().all(|node| node.state != NodeState::Up || node.drain.is_some()) {
                 output.hint("no node handles events now: restart a drained one");
@@ -143,7 +145,7 @@ async fn continue_without(context: &Context, nodes: &[NodeId]) -> Result<(), Cli
         .output
         .one(&waiting, |it| format!("{} stopped waiting for {lost}", it.nodes.join(" and ")))?;
     context.output.hint(
-        "a node that comes back with events that the cluster has lost halts; keep its data directory",
+        "a node halts if it comes back with events that the cluster has lost; keep its data directory",
     );
     context.output.next(&["tidings status -w", "tidings node replace NODE --with NEW"]);
     Ok(())

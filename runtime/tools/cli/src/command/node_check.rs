@@ -15,7 +15,7 @@ use tidings_replica::check_directory;
 /// Check whether a node can start with this data directory; the node must be stopped
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Data directory of the node; by default the configured one
+    /// The node's data directory; defaults to the configured one
     #[arg(value_name = "DIR")]
     dir: Option<PathBuf>,
 }

@@ -7,10 +7,10 @@ use tidings_command::error::CliError;
 
 #[derive(Debug, Args)]
 pub(crate) struct Roles {
-    /// Also grant this role the rights of a service; can be repeated
+    /// Also grant this role the privileges that a service needs; can be repeated
     #[arg(long, value_name = "ROLE")]
     service_role: Vec<String>,
-    /// Also grant this role the rights of the relay in the nodes
+    /// Also grant this role the privileges that the nodes' relay needs
     #[arg(long, value_name = "ROLE")]
     relay_role: Option<String>,
 }
@@ -35,7 +35,7 @@ pub(crate) fn print_sql(context: &Context, roles: &Roles) -> Result<(), CliError
     let parts: Vec<_> = [SCHEMA.to_owned()].into_iter().chain(services).chain(relay).collect();
     context.output.text(parts.join("\n").trim_end())?;
     context.output.hint(
-        "next: run this SQL in the database, and add [outbox.NAME] with its url to the settings of each node",
+        "next: run this SQL in the database, and add [outbox.NAME] with its url to each node's settings",
     );
     Ok(())
 }

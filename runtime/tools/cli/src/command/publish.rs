@@ -36,20 +36,20 @@ pub(crate) struct Args {
     /// Event type with version, such as user.signed_up.v1
     #[arg(long = "type", value_name = "TYPE", required_unless_present = "file")]
     kind: Option<String>,
-    /// Key; events with the same key are handled in order. Default: the key field in the type's schema
+    /// Key; events with the same key are handled in order. Defaults to the key field in the type's schema
     #[arg(short, long)]
     key: Option<String>,
-    /// Event id; generated if omitted. An id that the topic has got within ten minutes is not stored again
+    /// Event ID; generated if omitted. Events with the same ID in a topic are deduplicated for ten minutes
     #[arg(long)]
     id: Option<String>,
     /// Publish it later: at this time (2026-01-02T03:04:05Z), or after this delay (10m)
     #[arg(long, value_name = "WHEN")]
     deliver_at: Option<String>,
-    /// Wait for the reply of this service's handler, and print it
+    /// Wait for this service's reply, and print it
     #[arg(long, value_name = "SERVICE", conflicts_with_all = ["deliver_at", "file"])]
     reply_from: Option<String>,
-    /// File with one {"type","key"?,"id"?,"time"?,"data"} or one CloudEvent per line, or - for
-    /// standard input. The output of `tail -o jsonl` and of `dead export` is such a file
+    /// File with one {"type","key"?,"id"?,"time"?,"data"} or one CloudEvent per line, or - for standard input. Accepts
+    /// the output of `tail -o jsonl` and `dead export`
     #[arg(long, value_name = "FILE", conflicts_with_all = ["data", "kind", "key", "id", "deliver_at"])]
     file: Option<PathBuf>,
 }
@@ -212,7 +212,7 @@ async fn publish_file(
         let events = count_noun(*events, "event");
         let left_out = match done.duplicates {
             0 => String::new(),
-            n_duplicates => format!(", and left out {}", count_noun(n_duplicates, "duplicate")),
+            n_duplicates => format!(", and skipped {}", count_noun(n_duplicates, "duplicate")),
         };
         format!("stored {events} in {topic}{left_out}  in {wall_s:.2} s  ({per_second}/s)")
     })?;

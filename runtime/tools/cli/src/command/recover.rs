@@ -16,10 +16,10 @@ use crate::command::backup_location::KeyFlag;
 use crate::command::backup_text::{failure, summary_text};
 use crate::command::{new_directory, retracted};
 
-/// Make a new cluster from one surviving data directory, after most nodes are lost for good
+/// Create a new cluster from one surviving data directory, after permanently losing most nodes
 ///
-/// The survivor must be stopped, and its directory is only read. Acknowledged events that only the lost nodes had
-/// are lost. If a majority can come back, start it instead: that loses nothing.
+/// The survivor must be stopped, and its directory is not modified. Acknowledged events held only by the lost nodes are
+/// lost. If a majority can come back, start those nodes instead: that loses nothing.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Data directory of the surviving node
@@ -28,10 +28,10 @@ pub(crate) struct Args {
     /// The new data directory, which must be empty
     #[arg(long, value_name = "NEW", required_unless_present = "dry_run")]
     data: Option<PathBuf>,
-    /// Only show what the survivor has, to compare it with other survivors
+    /// Only show what the survivor contains, to compare it with other survivors
     #[arg(long)]
     dry_run: bool,
-    /// A directory with exports or backups, for the erasures and revocations that the survivor has missed; can be repeated
+    /// Directory of exports or backups with erasures and revocations that the survivor missed; can be repeated
     #[arg(long, value_name = "DIR")]
     exports: Vec<PathBuf>,
     #[command(flatten)]
@@ -85,7 +85,7 @@ pub(crate) fn run(
     match data {
         Some(data) => new_directory::explain(context, &data, &survivor.summary()),
         None => {
-            context.output.hint("of several survivors, take the one with the highest term, and then the highest entry");
+            context.output.hint("if there are several survivors, choose the one with the highest term, and then the highest entry");
             let old = shell_quote(&dir.display().to_string());
             context.output.next_here(&[&format!("tidings node recover {old} --data NEW")]);
         }
@@ -112,7 +112,7 @@ fn describe(survivor: &Survivor, ends: &BTreeMap<String, u64>) -> String {
     );
     if *n_uncommitted > 0 {
         lines.push(format!(
-            "Entries that it does not know as committed: {}. They are kept; their publishers may have got an error.",
+            "Entries not known to be committed: {}. They are kept; their publishers may have received an error.",
             count(*n_uncommitted)
         ));
     }

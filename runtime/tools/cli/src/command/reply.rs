@@ -11,7 +11,7 @@ pub(crate) struct Args {
     /// Position of the request, such as orders@41
     #[arg(value_name = "TOPIC@OFFSET")]
     event: EventRef,
-    /// Id of the request
+    /// ID of the request
     #[arg(long)]
     id: String,
     /// The service that was asked
@@ -30,8 +30,8 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
             exit: 1,
             code: "T0640",
             what: format!(
-                "the reply is unavailable: it is no longer kept, or {topic}@{offset} is no request of this caller \
-                 to {group} with this id"
+                "the reply is unavailable: it is no longer kept, or {topic}@{offset} is not a request from this \
+                 caller to {group} with this ID"
             ),
             help: format!(
                 "`tidings event show {}` shows whether the event is stored, and how it was handled",
@@ -62,20 +62,18 @@ pub(super) fn show(
                 format!("`tidings event reply {event} --id {id} --from {group}` waits again");
             match error {
                 "" => (4, format!("{group} has not answered yet"), help),
-                _ => (4, format!("the wait for its reply has failed: {error}"), help),
+                _ => (4, format!("waiting for its reply failed: {error}"), help),
             }
         }
         Some(RequestOutcome::NoReply) => {
-            (1, format!("{group} has settled it without a reply"), inspect)
+            (1, format!("{group} settled it without a reply"), inspect)
         }
         Some(RequestOutcome::Expired) => {
-            (1, format!("{group} has taken a ticket, which has expired without a reply"), inspect)
+            (1, format!("{group} took a ticket, which expired without a reply"), inspect)
         }
         Some(RequestOutcome::Cancelled) => (1, format!("it was cancelled in {group}"), inspect),
         Some(RequestOutcome::Failed) => (1, format!("it failed in {group}: {error}"), inspect),
-        Some(RequestOutcome::DeadLetter) => {
-            (1, format!("{group} has given it up: {error}"), inspect)
-        }
+        Some(RequestOutcome::DeadLetter) => (1, format!("{group} gave up on it: {error}"), inspect),
         _ if error.is_empty() => (1, "its reply is unavailable".to_owned(), inspect),
         _ => (1, error.to_owned(), inspect),
     };

@@ -14,24 +14,24 @@ use crate::command::backup_text::{failure, summary_text};
 use crate::command::certs::parse_cluster;
 use crate::command::{new_directory, retracted};
 
-/// Make the data directory of a new cluster from a backup
+/// Restore a backup into a new cluster's data directory
 ///
-/// The new cluster has one node and a new id, so that it refuses the old nodes. It can grow like any lone node.
-/// The erasures and revocations of newer backups and of exports stay in force.
+/// The new cluster has one node and a new ID, so it rejects the old nodes. You can grow it like any single-node
+/// cluster. Erasures and revocations from newer backups and from exports still apply.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Directory or s3:// URL that `tidings backup` has written
+    /// Directory or s3:// URL written by `tidings backup`
     dir: PathBuf,
     /// The new data directory, which must be empty
     #[arg(long, value_name = "NEW")]
     data: PathBuf,
-    /// Number of the backup, as in `tidings backup ls`; by default the newest complete one
+    /// Backup number, as shown by `tidings backup ls`; defaults to the newest complete backup
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u32>,
-    /// A further directory with exports or newer backups, whose erasures and revocations apply; can be repeated
+    /// Also apply the erasures and revocations from this directory of exports or newer backups; can be repeated
     #[arg(long, value_name = "DIR")]
     exports: Vec<PathBuf>,
-    /// Id of the new cluster, which no cluster may have had before; by default a random one
+    /// ID for the new cluster, which must never have been used before; random by default
     #[arg(long, value_name = "ID", value_parser = parse_cluster)]
     cluster: Option<ClusterId>,
     #[command(flatten)]
@@ -59,8 +59,9 @@ pub(crate) fn run(
     let lost = match cell {
         None => "Events that were published after that time are lost.".to_owned(),
         Some(number) => format!(
-            "As cell {number}, it gets the later events of its shared topics back from the broker, as far as that still \
-             has them. Later events of other topics are lost, and so are those that the broker had not confirmed."
+            "As cell {number}, it recovers the later events of its shared topics from the broker, if the broker \
+             still has them. Later events of other topics are lost, and so are those that the broker had not \
+             confirmed."
         ),
     };
     context.output.one(&result, |_| {

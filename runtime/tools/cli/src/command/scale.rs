@@ -13,19 +13,19 @@ use crate::command::cluster_flags::{ClusterFlags, find_instances, project_of, sh
 use crate::command::up::restart_node;
 
 const SCALE_ABOUT: &str = "\
-Set the number of instances of services in a project
+Set the number of instances of a project's services
 
-Surplus instances finish their handlers before they stop. Their logs and data directories stay. The \
+Surplus instances finish their handlers before they stop. Their logs and data directories are kept. The \
 next `tidings up` returns to the numbers in the project file.";
 
 const RESTART_ABOUT: &str = "\
-Restart the instances of a project, or nodes, one after the other
+Restart a project's instances, or nodes, one at a time
 
 Each instance stops gracefully, and starts with the current program and project file. The next \
 instance waits until it is ready. If it does not become ready, the other instances keep running.
 
 For a service that connects over HTTP, or with `surge = true`, an additional instance tries the new version first. \
-A broken version then stops no old instance.";
+If that version is broken, no old instance is stopped.";
 
 #[derive(Debug, clap::Args)]
 #[command(about = SCALE_ABOUT.lines().next(), long_about = SCALE_ABOUT)]

@@ -16,11 +16,11 @@ pub(crate) enum Command {
         /// Name of the schedule; SERVICE.NAME if a service declares it
         name: String,
     },
-    /// Create or change a schedule that publishes an event at each due time
+    /// Create or change a schedule that publishes an event each time it is due
     ///
     /// Example: tidings schedule set report '0 2 * * MON-FRI' --zone Europe/Berlin --topic reports --type report.due.v1
     ///
-    /// Repeating the command changes nothing. For a single later event, see `tidings publish --help`.
+    /// The command is idempotent. To schedule a single event, see `tidings publish --help`.
     Set {
         /// Name of the schedule, without a dot
         name: String,
@@ -29,20 +29,20 @@ pub(crate) enum Command {
         /// Time zone of the expression, such as Europe/Berlin; UTC by default
         #[arg(long)]
         zone: Option<String>,
-        /// Topic of the events, which is created if necessary
+        /// Topic to publish to; created if necessary
         #[arg(long)]
         topic: String,
-        /// Type of the events
+        /// Event type
         #[arg(long = "type", value_name = "TYPE")]
         kind: String,
-        /// Key of the events; the name of the schedule by default
+        /// Event key; defaults to the schedule's name
         #[arg(long)]
         key: Option<String>,
-        /// Data of the events, as JSON; the name and the due time by default
+        /// Event payload as JSON; defaults to the name and the due time
         #[arg(long, value_parser = parse_json)]
         data: Option<Box<RawValue>>,
     },
-    /// Publish an extra tick now; the next due time stays
+    /// Publish an extra tick now, without changing the next due time
     Run {
         /// Name of the schedule; SERVICE.NAME if a service declares it
         name: String,
@@ -66,7 +66,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             if let Some(first) = schedules.first() {
                 output.next(&[&format!("tidings schedule show {}", first.name)]);
             } else {
-                output.hint("no cron schedules; `tidings event scheduled` lists single events that are published later");
+                output.hint(
+                    "no cron schedules; `tidings event scheduled` lists one-off scheduled events",
+                );
                 output.next(&["tidings schedule set --help"]);
             }
         }

@@ -10,9 +10,9 @@ use crate::command::cancel;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// List events that are published later, the next one first
+    /// List scheduled events, soonest first
     Scheduled {
-        /// Only events of this topic
+        /// List only events in this topic
         #[arg(long)]
         topic: Option<String>,
         /// Maximum number of events to list

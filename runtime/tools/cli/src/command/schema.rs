@@ -24,40 +24,40 @@ use crate::command::schema_check::{self, read_json};
 pub(crate) enum Command {
     /// List event types with their schemas and the services that handle them
     Ls {
-        /// Only the types of this topic
+        /// List only this topic's types
         topic: Option<String>,
     },
-    /// Print the schemas of an event type, the newest first
+    /// Print an event type's schemas, newest first
     Show(TypeOnTopic),
-    /// Register a JSON Schema; the libraries register those of their event types
+    /// Register a JSON Schema; the libraries do this automatically for their event types
     Put {
         #[command(flatten)]
         of: TypeOnTopic,
-        /// The JSON Schema; "x-key": "/field" in it names the field with the key, and a list names several
+        /// JSON Schema file; its "x-key": "/field" names the key field, or a list names several
         file: PathBuf,
-        /// It describes the events that this service decodes, and is no contract for publishers
+        /// Register it as the schema that this service decodes, not as a contract for publishers
         #[arg(long = "service", value_name = "SERVICE")]
         group: Option<String>,
-        /// Only in the asked cell, and not in all cells
+        /// Apply only to the cell you are connected to, not to all cells
         #[arg(long)]
         this_cell: bool,
     },
-    /// Remove schemas of an event type
+    /// Remove an event type's schemas
     Rm {
         #[command(flatten)]
         of: TypeOnTopic,
-        /// Only the schemas of this service or credential
+        /// Remove only the schemas owned by this service or credential
         #[arg(long)]
         owner: Option<String>,
-        /// Keep the newest version of each owner, as after a finished deploy
+        /// Keep each owner's newest version, for example after a deploy
         #[arg(long)]
         keep_newest: bool,
-        /// Only in the asked cell, and not in all cells
+        /// Apply only to the cell you are connected to, not to all cells
         #[arg(long)]
         this_cell: bool,
     },
     Check(schema_check::Args),
-    /// Print the AsyncAPI 3 document of all topics, types and services
+    /// Print an AsyncAPI 3 document describing all topics, types and services
     Asyncapi,
 }
 
@@ -154,7 +154,7 @@ async fn put(
     let output = &context.output;
     for (keyword, given) in [("x-topic", &of.topic), ("x-type", &of.event_type)] {
         if let Some(own) = schema.get(keyword).filter(|own| *own != given) {
-            let reason = format!("its {keyword} is {own}, but the command says {given}");
+            let reason = format!("its {keyword} is {own}, but the command specifies {given}");
             return Err(CliError::File { path: file.to_owned(), reason });
         }
     }

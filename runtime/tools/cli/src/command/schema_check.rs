@@ -25,17 +25,17 @@ const SEARCHES_MAX: usize = 30;
 
 /// Check that new code and the cluster can read each other's events
 ///
-/// Compares each schema file with the registered schemas in both directions, and tries it on the newest
-/// stored events. Without files, it compares the registered schemas of handlers with the schemas of publishers.
-/// The exit code is 1 unless everything is proven compatible.
+/// Compares each schema file with the registered schemas in both directions, and validates the newest stored events
+/// against it. Without files, compares the handlers' registered schemas with the publishers'. Exits with 1 unless
+/// everything is proven compatible.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Files with "x-topic" and "x-type", as `check_schema` writes them, or their folders
+    /// Files with "x-topic" and "x-type", as written by `check_schema`, or directories of them
     paths: Vec<PathBuf>,
-    /// The new code only handles these types, so no service has to read its events
+    /// The new code only handles these types, so do not check that services can read its events
     #[arg(long, requires = "paths")]
     handles_only: bool,
-    /// How many of the newest stored events of each type are tried
+    /// Number of recent stored events to validate per type
     #[arg(long, value_name = "N", default_value_t = 1_000)]
     events: usize,
 }
@@ -194,7 +194,7 @@ impl Subject<'_> {
         let answer = failures.next().map_or(Compatibility::Compatible, |(offset, error)| {
             let n_failures = count(1 + failures.count() as u64);
             Compatibility::Breaking(format!(
-                "it refuses {n_failures}; in {}@{offset}, {error}",
+                "it rejects {n_failures}; in {}@{offset}, {error}",
                 self.topic
             ))
         });
@@ -311,7 +311,7 @@ fn schema_files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CliError> {
         let mut found: Vec<_> = entries.map_err(|error| in_file(path, error))?;
         found.retain(|file| file.extension().is_some_and(|extension| extension == "json"));
         if found.is_empty() {
-            return Err(in_file(path, "the folder has no .json file"));
+            return Err(in_file(path, "the directory has no .json file"));
         }
         found.sort();
         files.append(&mut found);

@@ -21,10 +21,11 @@ use tidings_config::origin::Origin;
 pub(crate) struct Args {
     #[command(flatten)]
     flags: NodeFlags,
-    /// Run a temporary node whose time a test can advance; print its URL, and end when standard input closes
+    /// Run a temporary node with a clock that tests can advance; print its URL, and exit when standard input closes
     #[arg(long, conflicts_with_all = ["node", "data", "address"])]
     test: bool,
-    /// Relay the outbox of this PostgreSQL database in the test, after deleting the outbox and inbox rows of earlier tests
+    /// Relay this PostgreSQL database's outbox during the test, after deleting outbox and inbox rows left by earlier
+    /// tests
     #[arg(long, value_name = "URL", requires = "test")]
     outbox: Option<String>,
 }

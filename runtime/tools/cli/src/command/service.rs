@@ -22,7 +22,7 @@ use crate::command::{group, instance, work};
 pub(crate) enum Command {
     #[command(flatten)]
     Group(group::Command),
-    /// List the events that run, with their progress, and those that wait, have failed or are done
+    /// List running events with their progress, and waiting, failed and finished events
     Work(work::Args),
     /// Show the cluster's supervision tree, with current events and last crashes
     Tree {
@@ -30,9 +30,9 @@ pub(crate) enum Command {
         #[arg(value_name = "SERVICE")]
         group: Option<String>,
     },
-    /// List the instances, which run services and store no events, with their versions, services and last errors
+    /// List instances (processes that run services but store no events) with their versions, services and last errors
     Instances,
-    /// Restart a service on all nodes and instances. Its events in flight are redelivered
+    /// Restart a service on all nodes and instances. In-flight events are redelivered
     ///
     /// For a service that connects over HTTP, this ends all leases.
     Restart {

@@ -20,21 +20,21 @@ use crate::command::{answers, entries};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Show the state, the timers, the maps and the open asks of a key
+    /// Show a key's state, timers, maps and open asks
     Get {
         #[command(flatten)]
         key: Key,
-        /// First wait until the service has settled this event, for at most 3 s
+        /// First wait up to 3 s for the service to settle this event
         #[arg(long, value_name = "TOPIC@OFFSET")]
         after: Option<EventRef>,
     },
     /// List keys with their states, or timers
     Ls(ListArgs),
-    /// List the entries in a map of a key
+    /// List the entries in one of a key's maps
     Entries(entries::Args),
-    /// List the requests of an ask that has ended, with their answers
+    /// List a finished ask's requests and their answers
     Answers(answers::Args),
-    /// Replace the state of a key; its timers and maps stay
+    /// Replace a key's state, keeping its timers and maps
     #[command(disable_version_flag = true)]
     Set {
         #[command(flatten)]
@@ -46,7 +46,7 @@ pub(crate) enum Command {
         #[arg(long, value_name = "N")]
         version: Option<u32>,
     },
-    /// Remove the state, the timers and the maps of a key; its asks stay
+    /// Remove a key's state, timers and maps, keeping its asks
     Rm {
         #[command(flatten)]
         key: Key,
@@ -70,16 +70,16 @@ pub(crate) struct ListArgs {
     /// Only keys that start with this text
     #[arg(long)]
     prefix: Option<String>,
-    /// List the timers that have not fired, the next one first
+    /// List pending timers, soonest first
     #[arg(long)]
     timers: bool,
     /// Maximum number of keys or timers to list
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
-    /// Continue the list that has ended with this cursor
+    /// Continue a previous listing from this cursor
     #[arg(long, allow_hyphen_values = true)]
     cursor: Option<String>,
-    /// Only in the asked cell, and not in all cells
+    /// List only the cell you are connected to, not all cells
     #[arg(long)]
     this_cell: bool,
 }
@@ -122,7 +122,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 format!("state of {} {how}, with version {version}", printable(key))
             })?;
             if version.is_none() {
-                output.hint("a service with a higher VERSION passes this state to its `upgrade`; if the state has the new form already, set it again with --version");
+                output.hint("a service with a higher VERSION passes this state to its `upgrade`; if the state is already in the new format, set it again with --version");
             }
             output.next(&[&get_command(&key.group, &key.key)]);
         }
@@ -205,7 +205,7 @@ async fn list(client: &NodeClient, output: &Output, args: &ListArgs) -> Result<(
         output.list(&keys, &KEY_HEADER, key_cells)?
     }
     if let Some(cursor) = cursor {
-        output.hint(&format!("the list goes on: raise --limit, or add --cursor {cursor}"));
+        output.hint(&format!("there are more: raise --limit, or add --cursor {cursor}"));
     }
     match keys.first().map(|it| &it.key).or_else(|| timers.first().map(|it| &it.key)) {
         Some(key) => output.next(&[&get_command(group, key)]),

@@ -28,16 +28,16 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Wait until the node is ready, at most --timeout; exit with 3 if it is not
+    /// Wait up to --timeout for the node to be ready; exit with 3 if it is not
     #[arg(long)]
     until_healthy: bool,
-    /// Show the status again every second, until Ctrl-C
+    /// Refresh every second until Ctrl-C
     #[arg(short, long, conflicts_with = "until_healthy")]
     watch: bool,
-    /// Also show the data directory, the positions in the log, and the checks that pass
+    /// Also show the data directory, log positions and passing checks
     #[arg(long)]
     details: bool,
-    /// Show the problems of all cells, and their partitions and backlogs
+    /// Show every cell's problems, partitions and backlogs
     #[arg(long, conflicts_with_all = ["until_healthy", "details"])]
     all_cells: bool,
 }
@@ -76,7 +76,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
             exit: if args.until_healthy { 3 } else { 1 },
             code: "T0607",
             what: format!("node {} is not ready: {}: {}", status.node, check.check, check.detail),
-            help: "wait if it has just started; otherwise see its log".to_owned(),
+            help: "if it just started, wait; otherwise check its log".to_owned(),
         }),
     }
 }

@@ -42,7 +42,7 @@ pub(crate) struct Args {
     /// Exit at the end of the topics instead of waiting
     #[arg(long)]
     no_follow: bool,
-    /// Print each event as a CloudEvent in JSON, on one line
+    /// Print each event as a single-line JSON CloudEvent
     #[arg(long)]
     cloudevents: bool,
 }

@@ -28,28 +28,29 @@ pub(crate) enum Command {
         /// Name of the topic: a-z, 0-9, '.', '_' and '-'
         topic: String,
     },
-    /// Change how long and how much a topic keeps
+    /// Change a topic's retention
     #[command(group = ArgGroup::new("settings").required(true).multiple(true))]
     Set {
         /// Name of the topic
         topic: String,
-        /// Older events are deleted: a duration such as 30d, `forever`, or `default` for retention.age
+        /// Delete events older than this: a duration such as 30d, `forever`, or `default` for retention.age
         #[arg(long, group = "settings")]
         age: Option<String>,
-        /// The oldest events beyond this size on disk are deleted: a size such as 10GiB, or `default` for no limit of its own
+        /// Delete the oldest events beyond this size on disk: a size such as 10GiB, or `default` for no per-topic limit
         #[arg(long, group = "settings", value_name = "SIZE")]
         bytes: Option<String>,
         /// Whether retention keeps or drops events that a service has not settled: keep or drop
         #[arg(long, group = "settings")]
         overrun: Option<String>,
-        /// Keep only the newest event of each key, for ever unless the topic has an age or a size; --compact=false ends that
+        /// Keep only the newest event per key, forever unless the topic has an age or size limit; --compact=false turns
+        /// this off
         #[arg(long, group = "settings", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         compact: Option<bool>,
         /// Only show how many events the settings would delete
         #[arg(long)]
         dry_run: bool,
     },
-    /// Remove a topic that no service reads, with its events
+    /// Remove a topic and its events; no service may be reading it
     Rm {
         /// Name of the topic
         topic: String,

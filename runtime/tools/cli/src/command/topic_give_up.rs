@@ -8,24 +8,24 @@ use tidings_command::output::{count, count_noun};
 
 use crate::command::confirmation::{can_ask, confirm};
 
-/// Give up corrupted events of which no node has a good copy
+/// Give up on corrupted events that no node has an intact copy of
 ///
-/// `tidings status` names their offsets. All services skip them, and backups and erasures go on without them. The
-/// command is refused if any node can read one of the events.
+/// `tidings status` lists their offsets. All services skip them, and backups and erasures continue without them. The
+/// command is rejected if any node can read one of the events.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Name of the topic
     topic: String,
-    /// Offsets such as 7, or ranges such as 100-227 with both ends, in ascending order
+    /// Offsets such as 7, or inclusive ranges such as 100-227, in ascending order
     #[arg(required = true, value_parser = parse_span)]
     offsets: Vec<OffsetSpan>,
-    /// Go on although nodes that do not answer may have the events
+    /// Continue even though unreachable nodes may have the events
     #[arg(long)]
     force: bool,
     /// Only show which services would miss the events
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for confirmation; without a terminal, the command never asks
+    /// Skip the confirmation prompt, which only appears in a terminal
     #[arg(short, long)]
     yes: bool,
 }
@@ -46,7 +46,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     if !dry_run && !yes && can_ask(output) {
         let preview = LostEvents { dry_run: true, ..lost.clone() };
         output.hint(&describe(&server.call(GiveUpEvents::request(&topic, &preview)).await?, true));
-        confirm(output, "Give them up for good?")?;
+        confirm(output, "Give up on them permanently?")?;
     }
     let given_up = server.call(GiveUpEvents::request(&topic, &lost)).await?;
     output.one(&given_up, |given_up| describe(given_up, dry_run))?;

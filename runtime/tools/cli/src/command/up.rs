@@ -31,50 +31,50 @@ const CELL_PORT_STEP: u16 = 100;
 const MIB: u64 = 1 << 20;
 
 const ABOUT: &str = "\
-Start a cluster on this machine, with the services of a project file
+Start a cluster on this machine, with the services in a project file
 
-The nodes are processes that survive this command and its terminal. They keep their data; the next \
-`up` starts them with it again. Settings come from --config and TIDINGS_* variables at the first \
-start, and then from node.toml in the directory of each node.
+The nodes run in the background and outlive this command and its terminal. Their data is kept for the next `up`. \
+Settings come from --config and TIDINGS_* variables on the first start, and after that from node.toml in each \
+node's directory.
 
-If `tidings serve` has left data here, the first node continues with it, and the others join it.
+If `tidings serve` left data here, the first node reuses it, and the others join it.
 
-If there is a project file, `up` first runs its build, starts its dependencies and runs its setup. After the \
-nodes, it gives each service a credential and starts the instances. \
-Run it again after a change: it starts and stops only as much as is needed.
+If there is a project file, `up` first runs its build, starts its dependencies and runs its setup. Once the \
+nodes are up, it creates a credential for each service and starts the instances. Run it again after a change: it \
+starts and stops only what it has to.
 
-With --cells, it starts several such clusters, which divide the keys of some topics among them through a \
-broker. `up`, `ps`, `down` and `cell` then cover all cells, and most other commands need --cell. \
-A plain cluster becomes cell 1 and keeps its data: its nodes restart one after the other. \
-A higher number of --cells adds empty cells, to which `tidings cell move` gives partitions.";
+With --cells, it starts several such clusters, which shard some topics by key and connect through a broker. \
+`up`, `ps`, `down` and `cell` then cover all cells, and most other commands need --cell. \
+A plain cluster becomes cell 1 and keeps its data: its nodes restart one at a time. Raising --cells adds empty \
+cells; assign partitions to them with `tidings cell move`.";
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(about = ABOUT.lines().next(), long_about = ABOUT)]
 pub(crate) struct Args {
-    /// Number of nodes: 1, 3, 5, 7 or 9; by default as in the project file, or 3
+    /// Number of nodes: 1, 3, 5, 7 or 9; defaults to the number in the project file, or 3
     #[arg(short, long, value_name = "N", value_parser = parse_n_nodes)]
     nodes: Option<u16>,
-    /// HTTP port of n1 (default 7270); each further node adds 10; 0 picks free ports
+    /// HTTP port of n1 (default 7270); each additional node adds 10; 0 picks free ports
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
-    /// Project file; by default the file of the last `up`, or ./tidings.project.toml if it exists
+    /// Project file; defaults to the one from the last `up`, or ./tidings.project.toml if it exists
     #[arg(long, value_name = "FILE")]
     project: Option<PathBuf>,
-    /// Start this many clusters as cells, each with -n nodes; each further cell adds 100 to the ports
+    /// Start this many clusters as cells, each with -n nodes; each additional cell adds 100 to the ports
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(CELLS_MAX)))]
     cells: Option<u16>,
-    /// Number of cells that get partitions at the first start; by default all, or 1 if the cluster exists already
+    /// Number of cells that own partitions from the start; defaults to all, or 1 if the cluster already exists
     #[arg(long, value_name = "N", requires = "cells", value_parser = clap::value_parser!(u16).range(1..))]
     founders: Option<u16>,
-    /// Broker between the cells, such as nats://127.0.0.1:4222; by default cell.url
+    /// Broker that connects the cells, such as nats://127.0.0.1:4222; defaults to cell.url
     #[arg(long, value_name = "URL", requires = "cells")]
     broker: Option<String>,
-    /// Topics whose keys the cells divide, such as orders,payments; by default cell.topics
+    /// Topics to shard by key across the cells, such as orders,payments; defaults to cell.topics
     #[arg(long, value_name = "NAMES", requires = "cells")]
     topics: Option<String>,
     #[command(flatten)]
     cluster: ClusterFlags,
-    /// Program that each node runs, built on Node::from_env(); by default `tidings serve`
+    /// Program that each node runs, built on Node::from_env(); defaults to `tidings serve`
     #[arg(last = true, value_name = "PROGRAM")]
     program: Vec<String>,
 }
@@ -176,7 +176,8 @@ fn count_founders(args: &Args, first: Option<&CellFlags>, n_cells: u16) -> Resul
     let n_founders = args.founders.or(fixed).unwrap_or(n_cells);
     if let Some(n_fixed) = fixed.filter(|n_fixed| *n_fixed != n_founders) {
         let what = format!("{} has {}", dir.display(), count_noun(n_fixed.into(), "founder"));
-        let help = "leave out --founders; `tidings cell move` gives partitions to further cells";
+        let help =
+            "leave out --founders; `tidings cell move` assigns partitions to additional cells";
         return Err(CliError::Usage { what, help });
     }
     if n_founders > n_cells {
@@ -372,7 +373,7 @@ async fn start_nodes(context: &Context, cluster: &mut Cluster, args: Args) -> Re
     wait_until_voting(cluster).await?;
 
     output.hint(&match started.len() {
-        0 => "all nodes were running already".to_owned(),
+        0 => "all nodes were already running".to_owned(),
         _ => format!("nodes are ready in {:.1} s", duration.as_secs_f64()),
     });
     Ok(())
@@ -489,7 +490,7 @@ fn open_or_create(
     let nodes = cluster.nodes();
     if let Some(port) = args.port {
         if nodes.iter().any(|node| node.process().is_some()) {
-            let what = "ports cannot change while nodes run".to_owned();
+            let what = "ports cannot change while nodes are running".to_owned();
             return Err(CliError::Usage { what, help: "stop them with `tidings down`" });
         }
         cluster.set_ports(&ports::choose(port, nodes.len() as u16)?)?;

@@ -18,7 +18,7 @@ pub(crate) struct Args {
     /// Name of the service
     #[arg(value_name = "SERVICE")]
     group: String,
-    /// List only the events in this state
+    /// List only events in this state
     #[arg(long, value_enum)]
     state: Option<State>,
     /// List at most this many events in each state, up to 500

@@ -26,7 +26,7 @@ pub(crate) enum Command {
     Ls(ListArgs),
     /// Show a run's timeline and buffered signals
     Show(Run),
-    /// Wait until a run finishes, at most --timeout, and print its result
+    /// Wait up to --timeout for a run to finish, and print its result
     Result(Run),
     /// Send an event to one run
     Signal(SignalArgs),
@@ -57,8 +57,8 @@ pub(crate) struct Run {
 pub(crate) struct ListArgs {
     /// Name of the service [default: all services with workflows]
     service: Option<String>,
-    /// List only these, separated by commas: open, queued, running, waiting, retrying, paused, cancelling, completed,
-    /// failed, cancelled
+    /// List only runs with these statuses, comma-separated: open, queued, running, waiting, retrying, paused,
+    /// cancelling, completed, failed, cancelled
     #[arg(long)]
     status: Option<String>,
     /// List only the workflow with this start event type
@@ -73,7 +73,7 @@ pub(crate) struct ListArgs {
     /// List at most this many runs per service
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
-    /// Continue the list that ended with this cursor
+    /// Continue a previous listing from this cursor
     #[arg(long, allow_hyphen_values = true, requires = "service")]
     cursor: Option<String>,
 }
@@ -173,7 +173,8 @@ async fn list(context: &Context, args: &ListArgs) -> Result<(), CliError> {
             ));
         }
         hints.extend(
-            last.cell.map(|cell| format!("this list has only {service}'s runs in cell {cell}")),
+            last.cell
+                .map(|cell| format!("this list includes only {service}'s runs in cell {cell}")),
         );
         hints.extend(last.cursor.map(|cursor| {
             format!(

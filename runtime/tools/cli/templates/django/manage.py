@@ -1,4 +1,4 @@
-"""The commands of Django."""
+"""Django's command-line utility."""
 
 import os
 import sys

@@ -1,18 +1,18 @@
 #!/bin/sh
-# Runs a PostgreSQL for development, whose role `app` needs no password: postgres.sh DIRECTORY PORT
+# Runs a PostgreSQL server for development, whose role `app` needs no password: postgres.sh DIRECTORY PORT
 set -eu
 export PGDATA="$1/postgres" LC_ALL=C
 
 # Debian keeps the server outside the PATH.
 server=$(command -v postgres || ls /usr/lib/postgresql/*/bin/postgres 2>/dev/null | tail -n 1)
 if [ -z "$server" ]; then
-    echo "error: this project needs the server of PostgreSQL: apt install postgresql, or brew install postgresql" >&2
+    echo "error: this project needs the PostgreSQL server: apt install postgresql, or brew install postgresql" >&2
     exit 1
 fi
 bin=$(dirname "$(realpath "$server")")
 
-# PostgreSQL refuses to run as root, which is the only user of many containers. It then runs as `nobody`, but keeps
-# root's access to files, because its directory lies in one that only root can enter.
+# PostgreSQL refuses to run as root, which is the only user in many containers. It then runs as `nobody`, but keeps
+# root's access to files, because its directory is inside one that only root can enter.
 if [ "$(id -u)" = 0 ]; then
     exec setpriv --reuid nobody --regid "$(id -g nobody)" --clear-groups --pdeathsig keep \
         --securebits +no_setuid_fixup --inh-caps +dac_override --ambient-caps +dac_override sh "$0" "$@"
@@ -30,7 +30,7 @@ SQL
     mv "$PGDATA.new" "$PGDATA"
 fi
 
-# In a container without an init process, a killed server stays a zombie, which PostgreSQL takes for a running server.
+# In a container without an init process, a killed server stays a zombie, which PostgreSQL mistakes for a running server.
 lock=$PGDATA/postmaster.pid
 if [ -f "$lock" ] && grep -qs '^State:.*zombie' "/proc/$(head -n 1 "$lock")/status"; then
     rm "$lock"

@@ -1,4 +1,4 @@
-"""Adds up the orders of each customer."""
+"""Adds up each customer's orders."""
 
 import tidings
 from pydantic import BaseModel, NonNegativeInt
@@ -21,7 +21,7 @@ class Total(BaseModel):
     cents: int = 0
 
 
-# A new field of Total needs a default. For other changes, raise the version and write `upgrade`.
+# A new field in Total needs a default. For other changes, raise the version and write `upgrade`.
 totals = tidings.Service("my-service", state=Total, version=1)
 
 

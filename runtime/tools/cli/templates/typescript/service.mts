@@ -1,4 +1,4 @@
-// Adds up the orders of each customer.
+// Adds up each customer's orders.
 
 import { Fatal, event, service } from "tidings";
 import { z } from "zod";
@@ -18,8 +18,8 @@ export const TotalChanged = event({
   data: z.object({ customer: z.string(), cents: z.int() }),
 });
 
-// The state of one customer. A new field needs a default. For other changes, raise the option
-// `version` of the service, which is 1 by default, and convert older states with `upgrade`.
+// The state of one customer. A new field needs a default. For other changes, raise the service's
+// `version` option, which is 1 by default, and migrate older state with `upgrade`.
 const Total = z.object({ cents: z.int() });
 
 export const totals = service("my-service", { state: Total, initial: () => ({ cents: 0 }) })

@@ -28,7 +28,7 @@ pub struct Args {
     /// Payload bytes per event
     #[arg(long, default_value = "256", value_parser = parse_size)]
     size: u64,
-    /// Number of different keys
+    /// Number of distinct keys
     #[arg(long, default_value_t = 1_000, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
     #[command(flatten)]
@@ -85,7 +85,7 @@ async fn measure(
         measured.wall += began.elapsed();
         let count = reply.map_err(|error| failed(error.to_string()))?;
         if let Some(before) = counts.insert(key, count).filter(|before| before + 1 != count) {
-            return Err(failed(format!("key {key} has replied with {count} after {before}")));
+            return Err(failed(format!("key {key} replied with {count} after {before}")));
         }
     }
     Ok(measured)

@@ -74,7 +74,7 @@ impl Commits {
         let all = self.handle.progress(self.subscriptions.clone()).await;
         let all = all.map_err(|error| failed(error.to_string()))?;
         let all: Option<_> = all.into_iter().collect();
-        all.ok_or_else(|| failed("a service of the benchmark has no subscription".to_owned()))
+        all.ok_or_else(|| failed("a benchmark service has no subscription".to_owned()))
     }
 }
 

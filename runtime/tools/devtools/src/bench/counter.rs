@@ -56,7 +56,9 @@ pub(super) async fn check_sum(
     let used: BTreeSet<_> = (0..n_events).map(|number| keys.of_event(number)).collect();
     let sum = sum_counters::<Counter>(publisher, used).await?;
     if sum != n_events {
-        return Err(failed(format!("{n_events} events are settled, but the counters have {sum}")));
+        return Err(failed(format!(
+            "{n_events} events are settled, but the counters add up to {sum}"
+        )));
     }
     Ok(())
 }

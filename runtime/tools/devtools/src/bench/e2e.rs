@@ -20,15 +20,15 @@ use crate::bench::sink::Handlers;
 use crate::bench::{Delivery, give};
 
 pub(super) const ABOUT: &str = "\
-Publish and handle: events per second that every service has handled and committed
+Measure end-to-end throughput: events per second handled and committed by every service
 
 With --handler-time, every node runs the workers, and the result is compared with the ideal: the \
-larger of all handler time divided by all workers, and the handler time of the hottest key. The run \
-has as many events as the ideal handles in 10 s, or in the time of --for.
+larger of total handler time divided by total workers, and the hottest key's handler time. The run publishes as \
+many events as could ideally be handled in 10 s, or in the --for duration.
 
 Without it, handlers do nothing, and run only in the process that publishes.
 
-With --stateful, they also count the events of each key in its state, and the command checks the sum.";
+With --stateful, they also count each key's events in its state, and the command checks the sum.";
 
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("stateless").args(["failing", "data"]).multiple(true).conflicts_with("stateful")))]
@@ -37,7 +37,7 @@ pub struct Args {
     load: Load,
     #[command(flatten)]
     handlers: Handlers,
-    /// Number of further keys with one event that always fails; they are not counted
+    /// Number of additional keys, each with one event that always fails; these are not counted
     #[arg(long, default_value_t = 0, value_name = "N", value_parser = clap::value_parser!(u64).range(..=1_000_000))]
     failing: u64,
     #[command(flatten)]

@@ -36,7 +36,7 @@ pub struct Args {
     /// Payload bytes per event
     #[arg(long, default_value = "256", value_parser = parse_size)]
     size: u64,
-    /// Number of different keys
+    /// Number of distinct keys
     #[arg(long, default_value_t = 1_000, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
     #[command(flatten)]

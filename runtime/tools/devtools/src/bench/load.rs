@@ -40,12 +40,12 @@ pub(super) struct Load {
     /// Events in flight per task
     #[arg(long, default_value_t = 1_000, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     outstanding: u64,
-    /// Events per call; a call is stored completely or not at all
+    /// Events per call; each call is stored atomically
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=10_000))]
     batch: u64,
     /// Number of keys, by default 1,000 or ten per worker; `zipf` or `zipf:N` for skewed keys
     ///
-    /// With `zipf`, the k-th of 10,000 keys has 1/k times the events of the first.
+    /// With `zipf`, the k-th of 10,000 keys receives 1/k as many events as the first.
     #[arg(long, value_name = "N|zipf", value_parser = Keys::parse)]
     keys: Option<Keys>,
 }

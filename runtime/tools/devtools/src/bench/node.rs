@@ -30,7 +30,7 @@ const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct BenchLocation {
-    /// Data directory, which is kept; by default a temporary one
+    /// Data directory, kept after the run; defaults to a temporary one
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Number of nodes: 1, 3, 5, 7 or 9
@@ -97,7 +97,9 @@ impl BenchNode {
         let started = Self { running, n_nodes, are_others_members, others, tally, dir };
         if let Some(handlers) = handlers {
             let joined = timeout(JOIN_TIMEOUT, started.wait_for_members(handlers)).await;
-            joined.map_err(|_| failed(format!("not all workers run after {JOIN_TIMEOUT:?}")))?;
+            joined.map_err(|_| {
+                failed(format!("not all workers are running after {JOIN_TIMEOUT:?}"))
+            })?;
         }
         // Links and leases are new. A benchmark measures a node that has run for a while.
         sleep(WARM_UP).await;

@@ -38,16 +38,16 @@ pub(super) struct Handlers {
     /// Number of services; each handles every event
     #[arg(long = "services", default_value_t = 1, value_name = "N", value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..=GROUPS_MAX))]
     pub(super) groups: usize,
-    /// Workers of each service in each process
+    /// Workers per service in each process
     #[arg(long, default_value_t = WORKERS_DEFAULT as u64, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=GROUP_WORKERS_MAX as u64))]
     pub(super) workers: u64,
-    /// How long a handler sleeps, as if it called another system
+    /// How long a handler sleeps, to simulate a call to another system
     #[arg(long, default_value = "0s", value_parser = parse_handler_time, value_name = "DURATION")]
     pub(super) handler_time: Duration,
-    /// How long a handler sleeps before it fails; by default the handler time
+    /// How long a handler sleeps before it fails; defaults to the handler time
     #[arg(long, value_parser = parse_handler_time, value_name = "DURATION")]
     fail_after: Option<Duration>,
-    /// Count the events of each key in its state, and check the sum
+    /// Count each key's events in its state, and check the sum
     #[arg(long, conflicts_with_all = ["groups", "handler_time", "fail_after"])]
     pub(super) stateful: bool,
 }

@@ -34,13 +34,13 @@ const ENTRIES: Map<u64, Entry> = Map::new("entries");
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Entries of a large map, which is compared with a map of 10
+    /// Entries in the large map, which is compared with a map of 10
     #[arg(long, default_value_t = 50_000, value_name = "N", value_parser = value_parser!(u64).range(SMALL_MAP..=10_000_000))]
     entries: u64,
-    /// Requests of a large ask, which is compared with an ask of 100
+    /// Requests in the large ask, which is compared with an ask of 100
     #[arg(long, default_value_t = 5_000, value_name = "N", value_parser = value_parser!(u64).range(SMALL_ASK..=10_000))]
     requests: u64,
-    /// Changes or requests in each of the four cases, which are rounded up
+    /// Changes or requests in each of the four cases, rounded up
     #[arg(long, default_value_t = 40_000, value_name = "N", value_parser = value_parser!(u64).range(1..=100_000_000))]
     events: u64,
     #[command(flatten)]
@@ -159,7 +159,9 @@ async fn gather(publisher: Publisher, request: Gather, n_rounds: u64) -> Result<
     for _ in 0..n_rounds {
         let n_replies = ask::<Asker, _>(&publisher, request).await?;
         if n_replies != n_requests {
-            return Err(failed(format!("an ask of {n_requests} keys has got {n_replies} replies")));
+            return Err(failed(format!(
+                "an ask of {n_requests} keys received {n_replies} replies"
+            )));
         }
     }
     Ok(n_rounds * n_requests)

@@ -17,7 +17,7 @@ pub(super) const OUTBOX: &str = "outbox.jsonl";
 
 #[derive(Clone, Copy, Debug, Subcommand)]
 pub(crate) enum Story {
-    /// Make a service of the running demo fail, to see retries, the circuit breaker and recovery
+    /// Make a service in the running demo fail, to see retries, the circuit breaker and recovery
     Break { service: Breakable },
     /// Fix the service
     Fix { service: Breakable },
@@ -25,7 +25,7 @@ pub(crate) enum Story {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Breakable {
-    /// Its outbox cannot be written
+    /// Writes to its outbox fail
     Notifications,
 }
 
@@ -42,8 +42,7 @@ pub(super) async fn run(context: &Context, story: Story) -> Result<(), CliError>
     let output = &context.output;
     match story {
         Story::Break { .. } => {
-            output
-                .text("notifications cannot write its outbox any more: its events are retried")?;
+            output.text("notifications can no longer write its outbox: its events are retried")?;
             output.hint(&format!("see it at {}/ui/", client.url()));
             output.next(&["tidings status", "tidings demo fix notifications"]);
         }
@@ -70,7 +69,10 @@ pub(super) fn fix_all(cluster: &Cluster) -> Result<(), CliError> {
 fn outboxes(data_dir: &Path) -> Result<Vec<PathBuf>, CliError> {
     if !data_dir.is_dir() {
         let what = format!("there is no directory {} here", data_dir.display());
-        return Err(CliError::Usage { what, help: "run this where you have started the demo" });
+        return Err(CliError::Usage {
+            what,
+            help: "run this in the directory where you started the demo",
+        });
     }
     // Nodes of a cluster have their data in `CLUSTER/n1/data`.
     let cluster = data_dir.ancestors().nth(2).map(Cluster::open).transpose()?.flatten();

@@ -255,7 +255,7 @@ impl Inspector {
         request: Request<T>,
     ) -> Result<T, NoAnswer> {
         let port = self.journal.address(self.node).port;
-        self.client.switch_to(port.ok_or("the node takes no work")?);
+        self.client.switch_to(port.ok_or("the node is not accepting work")?);
         Ok(self.client.call(request).await?)
     }
 

@@ -100,7 +100,7 @@ pub(super) enum NodeFailure {
     Ended { name: String, status: std::process::ExitStatus },
     #[error("{name} did not become ready within {READY_TIMEOUT:?}: {reason}")]
     NotReady { name: String, reason: String },
-    #[error("{name} is refused: {reason}")]
+    #[error("{name} was rejected: {reason}")]
     Refused { name: String, reason: String },
     #[error("{0} was still running {TERMINATE_TIMEOUT:?} after SIGTERM")]
     NotStopped(String),
@@ -270,9 +270,9 @@ impl Nemesis {
         // A program can exit after it was ready, and so cause another error.
         let exit = self.check_running().err();
         let (name, how) = match error.downcast_ref().or(exit.as_ref())? {
-            NodeFailure::Ended { name, status } => (name, format!("exited at its start: {status}")),
+            NodeFailure::Ended { name, status } => (name, format!("exited at startup: {status}")),
             NodeFailure::Refused { name, reason } => {
-                (name, format!("is refused at its start: {reason}"))
+                (name, format!("was rejected at startup: {reason}"))
             }
             _ => return None,
         };
@@ -284,7 +284,7 @@ impl Nemesis {
         };
         Some(ProgramFailure {
             what: format!("{name} {how}{output}"),
-            help: "correct the program or its command; its whole log is beside the history"
+            help: "fix the program or its command; its full log is next to the history file"
                 .to_owned(),
         })
     }
@@ -327,7 +327,7 @@ impl Nemesis {
                     }
                     injected?
                 }
-                None => "no instance runs, so a fault is skipped".to_owned(),
+                None => "no instance is running, so a fault is skipped".to_owned(),
             };
             tell(format!("{}  {text}", clock(began)));
         }

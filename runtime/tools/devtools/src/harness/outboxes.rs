@@ -93,7 +93,7 @@ fn failure(relay: &BridgeInfo) -> Option<ProgramFailure> {
         });
     }
     (*refused > 0).then(|| ProgramFailure {
-        what: format!("the relay has refused {refused} of the rows in the outbox {name}"),
+        what: format!("the relay rejected {refused} of the rows in the outbox {name}"),
         help: format!(
             "the topic bridge.{name}.refused has the reasons, which a --check command can read"
         ),

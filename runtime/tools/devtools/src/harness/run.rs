@@ -263,7 +263,7 @@ async fn drain_outboxes(
 ) -> Vec<ProgramFailure> {
     let first = inspectors.first_mut().expect("there is a node");
     outboxes::drain(outboxes, first, timeout).await.unwrap_or_else(|error| {
-        doubts.push(format!("the outboxes cannot be asked: {error}"));
+        doubts.push(format!("cannot query the outboxes: {error}"));
         Vec::new()
     })
 }
@@ -421,14 +421,16 @@ async fn read_everything(
                     stuck.into_iter().for_each(|group| note_stuck(journal, group));
                     break;
                 }
-                Err(error) if attempt == TRIES => doubt(doubts, "lag cannot be asked", Err(error)),
+                Err(error) if attempt == TRIES => {
+                    doubt(doubts, "lag cannot be queried", Err(error))
+                }
                 Err(_) => sleep(TRY_AGAIN).await,
             }
         }
     }
     bar.finish_and_clear();
     doubt(doubts, "status cannot be read", agree(inspectors).await);
-    doubt(doubts, "membership is not as it should be", has_settled(inspectors).await);
+    doubt(doubts, "membership is not as expected", has_settled(inspectors).await);
     if let Some(first) = inspectors.first_mut() {
         doubt(doubts, "dead letters cannot be listed", first.dead_letters().await);
     }

@@ -80,7 +80,7 @@ impl UserLoad {
         let why = NodeProcess::succeeds(process, Duration::ZERO).await.err()?;
         Some(ProgramFailure {
             what: format!("the load `{}` {why}{}", command.line, quote_log(&command.log)),
-            help: "it must go on while a service is down; its whole output is beside the history"
+            help: "it must keep running while a service is down; its full output is next to the history file"
                 .to_owned(),
         })
     }

@@ -155,7 +155,8 @@ impl BankReport {
 }
 
 fn moves_text(moves: &Moves) -> String {
-    let remark = format!("{} met a fault, and {} were repeated", moves.disturbed, moves.repeated);
+    let remark =
+        format!("{} overlapped a fault, and {} were repeated", moves.disturbed, moves.repeated);
     let mut text = row("  moves", moves.done, &remark);
     if let Some(waits) = &moves.longest_waits {
         text += &row("  longest wait", waits.moving_ms, "ms for a moving account");
@@ -184,8 +185,8 @@ fn too_little(run: &RunInfo, lines: &[Line], audit: Option<&Audit>) -> Option<St
         ("publishes were acknowledged", audit.acknowledged, run.acknowledged_min),
         ("faults came before the last acknowledgement", n_faults as u64, run.faults_min),
         ("holds were captured", audit.holds_captured, 1),
-        ("holds have expired", audit.holds_expired, 1),
-        ("transfers have crossed cells", audit.crossed.unwrap_or(1), 1),
+        ("holds expired", audit.holds_expired, 1),
+        ("transfers crossed cells", audit.crossed.unwrap_or(1), 1),
     ];
     let missing = needed.into_iter().find(|(_, n_seen, n_min)| n_seen < n_min);
     let missing =
@@ -195,13 +196,13 @@ fn too_little(run: &RunInfo, lines: &[Line], audit: Option<&Audit>) -> Option<St
 
 fn doubt_about_moves(moves: &Moves) -> Option<String> {
     let doubt = match &moves.longest_waits {
-        _ if moves.done < 2 => "fewer than two moves were made; let the run last longer",
-        None if moves.disturbed == 0 => "no fault has met a move; let the run last longer",
+        _ if moves.done < 2 => "fewer than two moves were made; use a longer --for",
+        None if moves.disturbed == 0 => "no fault overlapped a move; use a longer --for",
         Some(waits) if waits.between_ms > WAIT_MS_MAX => {
-            "postings have paused even between the moves, so the machine is too busy; lower --rate"
+            "postings paused even between the moves, so the machine is too busy; lower --rate"
         }
         Some(waits) if waits.moving_ms == 0 || waits.others_ms == 0 => {
-            "too few postings have met a move; raise --rate"
+            "too few postings overlapped a move; raise --rate"
         }
         _ => return None,
     };

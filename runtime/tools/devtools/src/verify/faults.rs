@@ -12,27 +12,27 @@ use crate::harness::schedule::{Fault, ScheduledFault};
 /// A kind of fault that a user can ask for. The schedule chooses among its variations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum FaultKind {
-    /// SIGKILL to one process: at any time, right after an acknowledgement, or during its start
+    /// SIGKILL one process: at any time, right after an acknowledgement, or during startup
     Kill,
-    /// SIGKILL to all processes at once; to all instances with --target instance; with cells, to one cell
+    /// SIGKILL all processes at once; all instances with --target instance; one cell when there are cells
     KillAll,
-    /// SIGKILL to one dependency of the project after the other, such as its database
+    /// SIGKILL the project's dependencies in turn, such as its database
     KillDependency,
-    /// SIGSTOP to one process for up to 1.5 s, or for 10 s in a run with a broker
+    /// SIGSTOP one process for up to 1.5 s, or for 10 s in a run with a broker
     Pause,
-    /// Cut or delay the links of one process for up to 8 s
+    /// Cut or delay one process's network links for up to 8 s
     Partition,
-    /// Stop and start one process after the other, as for an update
+    /// Restart processes one at a time, as in a rolling update
     Restart,
     /// Stop a process, and start it again half an interval later
     Rejoin,
-    /// Lose a node with its data, and replace it by a new one
+    /// Destroy a node and its data, and replace it with a new one
     Replace,
-    /// Give a service another number of instances, from none to two more than at the start
+    /// Scale a service to between zero instances and two more than it started with
     Scale,
-    /// Fail each call of a test service in one process, for up to 5 s
+    /// Fail every call to a test service in one process, for up to 5 s
     Break,
-    /// Take the database of a test service down for up to 5 s
+    /// Take a test service's database down for up to 5 s
     Outage,
 }
 
@@ -136,8 +136,8 @@ pub(super) fn offer(kinds: &'static [FaultKind]) -> impl FnOnce(Arg) -> Arg {
     move |flag| {
         let lines: String = kinds.iter().map(|kind| kind.line_of_help()).collect();
         let help = format!(
-            "A fault and its interval, which varies by 30 %, such as kill:5s; can be repeated. \
-             The run then has no other faults{lines}"
+            "A fault and its interval, which varies by 30%, such as kill:5s; can be repeated. Replaces the \
+             default faults{lines}"
         );
         flag.help(help).value_parser(move |text: &str| PeriodicFault::parse(text, kinds))
     }

@@ -45,49 +45,49 @@ pub(super) enum Run {
     /// Test tidings itself, with three services that are slow or fail on purpose
     ///
     /// One service is slow, and one fails, panics, waits and dead-letters events on purpose; one key is hot, some are
-    /// slow, and some always fail. The third service needs a database, which the faults `break` and `outage` take away.
-    /// None of its events may become a dead letter, and it must recover by itself.
+    /// slow, and some always fail. The third service depends on a database, which the `break` and `outage` faults make
+    /// unavailable. It must recover by itself, without any dead letters.
     ///
-    /// The usual faults are kill:15s and outage:30s, and break:20s if several processes run the services.
+    /// The default faults are kill:15s and outage:30s, plus break:20s if several processes run the services.
     Cluster(ClusterRun),
     /// Test your own program, which runs as each node
     ///
-    /// The run fails if no handler ran for a type or in a service, or if a service has dead letters. A section
-    /// `[service.NAME]` of the publish file can allow `dead_letters = 10` and `idle = true`.
+    /// The run fails if no handler ran for a type or in a service, or if a service has dead letters. To allow these,
+    /// set `dead_letters = 10` or `idle = true` in a `[service.NAME]` section of the publish file.
     ///
-    /// The usual fault is kill:15s.
+    /// The default fault is kill:15s.
     Program(ProgramRun),
-    /// Test the programs of a project file, in any language, also while they are scaled and deployed
+    /// Test a project's programs, in any language, including during scaling and deploys
     ///
-    /// The programs run as instances, and the nodes run no services. The verdict names all that it does not cover, and
-    /// --check adds a check of your own.
+    /// The programs run as instances, and the nodes run no services. The verdict lists everything it does not cover,
+    /// and --check adds your own check.
     ///
-    /// The usual fault is kill:15s.
+    /// The default fault is kill:15s.
     Project(ProjectRun),
     /// Test keyed state and timers, with transfers between accounts
     ///
-    /// A debit emits its credit, and a hold expires by a timer unless it is captured. Afterwards the total must be
+    /// A debit emits its credit, and a timer expires each hold unless it is captured. Afterwards the total must be
     /// unchanged, and each account on each node must equal the fold of its events.
     ///
-    /// The usual fault is kill:15s.
+    /// The default fault is kill:15s.
     Bank(BankRun),
-    /// Test steps, with jobs that call a stand-in bank 100 times
+    /// Test durable steps, with jobs that call a fake bank 100 times
     ///
-    /// In the second third of the run, each instance gets a version with another order of the steps. Every job must
-    /// end with the results that were recorded first, and a step may be repeated only if it was running at a fault.
+    /// In the middle third of the run, each instance is upgraded to a version that reorders the steps. Every job must
+    /// finish with the results that were recorded first, and a step may repeat only if it was running during a fault.
     ///
-    /// The usual faults are kill:15s and partition:20s.
+    /// The default faults are kill:15s and partition:20s.
     Jobs(JobsRun),
-    /// Test cells at your broker, with transfers between their accounts
+    /// Test cells on your broker, with transfers between their accounts
     ///
-    /// You may kill and restart the broker meanwhile. The usual faults are kill:15s and kill-all:40s.
+    /// You can kill and restart the broker during the run. The default faults are kill:15s and kill-all:40s.
     ///
     /// With --grow and without faults, the run also checks that a moving account pauses for at most 2 s, and that no
     /// other account pauses.
     Cells(CellsRun),
-    /// Test processes whose topics are stored at your broker
+    /// Test processes whose topics are stored on your broker
     ///
-    /// A process that is killed loses its data. The usual fault is kill:15s.
+    /// A killed process loses its data. The default fault is kill:15s.
     Broker(BrokerRun),
 }
 
@@ -99,7 +99,7 @@ pub(super) struct ClusterRun {
     run: RunFlags,
     #[command(flatten)]
     cluster: ClusterFlags,
-    /// Run the test services in this many instances, and not in the nodes
+    /// Run the test services in this many instances instead of in the nodes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=20))]
     instances: Option<u16>,
     #[command(flatten)]
@@ -131,7 +131,7 @@ pub(super) struct ProjectRun {
     /// The project file
     #[arg(default_value = DEFAULT_FILE)]
     file: PathBuf,
-    /// Events to publish to your services; by default verify.toml beside the project file
+    /// Events to publish to your services; defaults to verify.toml next to the project file
     #[arg(long, value_name = "FILE")]
     publish: Option<PathBuf>,
     #[command(flatten)]
@@ -161,16 +161,16 @@ pub(super) struct BankRun {
     cluster: ClusterFlags,
     #[command(flatten)]
     load: BankLoadFlags,
-    /// Delete the events of the bank at this age, which must be longer than any outage
+    /// Delete the bank's events at this age, which must be longer than any outage
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     retention: Option<Duration>,
-    /// Back the bank up under load, restore it into a new cluster, and check that cluster too
+    /// Back up the bank under load, restore it into a new cluster, and check that cluster too
     #[arg(long, conflicts_with = "upgrade_to")]
     restore: bool,
-    /// Run the service of the bank in this many instances, and not in the nodes
+    /// Run the bank service in this many instances instead of in the nodes
     #[arg(long, value_name = "N", conflicts_with = "project", value_parser = clap::value_parser!(u16).range(1..=20))]
     instances: Option<u16>,
-    /// Project file with a program that keeps the accounts instead
+    /// Project file with a program to run instead of the built-in bank service
     #[arg(long, value_name = "FILE")]
     project: Option<PathBuf>,
     #[command(flatten)]
@@ -191,7 +191,7 @@ pub(super) struct JobsRun {
     /// Number of instances that run the jobs
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=20))]
     instances: u16,
-    /// Which processes are killed, suspended, cut off and restarted
+    /// Which processes to kill, suspend, partition and restart
     #[arg(long, value_enum, default_value_t, value_name = "WHICH")]
     target: Role,
     /// Jobs per second; each takes at least two seconds
@@ -207,16 +207,16 @@ pub(super) struct CellsRun {
     broker: BrokerFlags,
     #[command(flatten)]
     run: RunFlags,
-    /// Number of cells; by default 2, or 3 with --grow
+    /// Number of cells; defaults to 2, or 3 with --grow
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(2..=i64::from(RUN_CELLS_MAX)))]
     cells: Option<u16>,
-    /// Begin with a plain cluster, make it cell 1 under load, add the other cells, and keep moving partitions
+    /// Start with a plain cluster, convert it to cell 1 under load, add the other cells, and keep moving partitions
     #[arg(long)]
     grow: bool,
     /// Number of nodes in each cell: 1, 3, 5, 7 or 9
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = parse_n_nodes)]
     nodes: u16,
-    /// Which nodes are killed and suspended
+    /// Which nodes to kill and suspend
     #[arg(long, value_enum, default_value_t = Role::Leader, value_name = "WHICH")]
     target: Role,
     #[command(flatten)]
@@ -238,7 +238,7 @@ pub(super) struct BrokerRun {
     broker: BrokerFlags,
     #[command(flatten)]
     run: RunFlags,
-    /// Number of processes that share the events of the broker
+    /// Number of processes that share the broker's events
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9))]
     processes: u16,
     #[command(flatten)]
@@ -259,16 +259,16 @@ struct RunFlags {
     // Each kind of run gives this flag its help and its parser.
     #[arg(long = "fault", value_name = "KIND:INTERVAL")]
     faults: Vec<PeriodicFault>,
-    /// Leave out the usual faults, as a run with a deploy, a canary, an upgrade or growth does
+    /// Skip the default faults; implied by a deploy, a canary, an upgrade or growth
     #[arg(long, conflicts_with = "faults")]
     no_faults: bool,
     /// Duration of the load
     #[arg(long = "for", default_value = "60s", value_parser = parse_duration, value_name = "DURATION")]
     wall: Duration,
-    /// Seed of the fault schedule; random if omitted
+    /// Seed for the fault schedule; random if omitted
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Data directory, new or empty, which is kept; by default a temporary one
+    /// New or empty data directory, kept after the run; defaults to a temporary one
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
 }
@@ -276,16 +276,16 @@ struct RunFlags {
 /// The flags of a run on one cluster.
 #[derive(Debug, Args)]
 struct ClusterFlags {
-    /// Number of nodes: 1, 3, 5, 7 or 9; by default 1, or the number in a project file
+    /// Number of nodes: 1, 3, 5, 7 or 9; defaults to 1, or the number in the project file
     #[arg(long, value_name = "N", value_parser = parse_n_nodes)]
     nodes: Option<u16>,
-    /// Which processes are killed, suspended, cut off and restarted
+    /// Which processes to kill, suspend, partition and restart
     #[arg(long, value_enum, default_value_t, value_name = "WHICH")]
     target: Role,
     /// Add nodes under load until the cluster has this many
     #[arg(long, value_name = "N", value_parser = parse_n_nodes)]
     grow_to: Option<u16>,
-    /// Try an upgrade of the nodes to this newer binary: roll back before the last node, and then upgrade all nodes
+    /// Test a rolling upgrade to this newer binary: roll back before the last node, then upgrade all nodes
     #[arg(long, conflicts_with = "grow_to", value_parser = parse_file, value_name = "BINARY")]
     upgrade_to: Option<PathBuf>,
 }
@@ -295,7 +295,7 @@ struct ClusterFlags {
 struct BrokerFlags {
     /// URL of the broker, such as nats://127.0.0.1:4222
     url: String,
-    /// Name of the topic at the broker, which must be empty; by default a new one
+    /// Topic name on the broker; the topic must be empty. Defaults to a new topic
     #[arg(long, value_name = "NAME")]
     topic: Option<String>,
 }
@@ -303,16 +303,16 @@ struct BrokerFlags {
 /// The flags for the programs of a project.
 #[derive(Debug, Args)]
 struct ProjectFlags {
-    /// Replace the program of a service, one instance at a time, in the second third of the run; can be repeated
+    /// Replace a service's program, one instance at a time, in the middle third of the run; can be repeated
     ///
-    /// A path replaces the program, and keeps its arguments. Several words, as in 'catalog=python3 v2.py', replace the
-    /// whole command, and run in the directory of the project file.
+    /// A path replaces the program and keeps its arguments. Several words, as in 'catalog=python3 v2.py', replace the
+    /// whole command and run in the project file's directory.
     #[arg(long, value_parser = parse_new_version, value_name = "SERVICE=PROGRAM")]
     deploy: Vec<NewVersion>,
-    /// Run this version of a service in one more instance for the second third of the run, and withdraw it; can be repeated
+    /// Run this version of a service in one extra instance during the middle third of the run; can be repeated
     #[arg(long, value_parser = parse_new_version, value_name = "SERVICE=PROGRAM")]
     canary: Vec<NewVersion>,
-    /// Let the bridges, outboxes and webhooks of the project use servers that are not among its dependencies
+    /// Let the project's bridges, outboxes and webhooks use servers that are not among its dependencies
     #[arg(long)]
     allow_external: bool,
 }
@@ -322,7 +322,8 @@ struct ProjectFlags {
 struct CheckFlag {
     /// Shell command that checks the effects once all events are settled; the run fails unless it exits with 0
     ///
-    /// All processes still run, and TIDINGS_CLIENT__SERVER names the nodes. The default is `check` in the publish file.
+    /// All processes are still running, and TIDINGS_CLIENT__SERVER points to the nodes. Defaults to `check` in the
+    /// publish file.
     #[arg(long = "check", id = "check", value_name = "COMMAND")]
     line: Option<String>,
 }
@@ -339,10 +340,10 @@ struct TestLoadFlags {
     /// Payload size per event, from 96 bytes to 256 KiB
     #[arg(long, default_value = "256", value_parser = parse_event_size)]
     size: u64,
-    /// Time that the slow service takes for each event of a slow key, up to 5s
+    /// How long the slow service takes per event of a slow key, up to 5s
     #[arg(long, default_value = "200ms", value_parser = parse_handler_time, value_name = "DURATION")]
     handler_time: Duration,
-    /// Workers of the slow service in each process
+    /// Workers per process for the slow service
     #[arg(long, default_value_t = 16, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=GROUP_WORKERS_MAX as u64))]
     workers: u64,
 }

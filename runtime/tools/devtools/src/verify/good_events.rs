@@ -71,7 +71,7 @@ impl GoodEvents {
 
     pub(super) fn doubt(&self) -> Option<String> {
         (self.has_database_failed && self.failed.is_empty())
-            .then(|| "no handler has met a fault of the database".to_owned())
+            .then(|| "no handler encountered a database fault".to_owned())
     }
 }
 

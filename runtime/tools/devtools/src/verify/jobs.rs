@@ -83,8 +83,8 @@ impl JobsReport {
             row("faults", self.faults.values().sum(), &kinds.join(", ")),
             row("acknowledged", audit.acknowledged, &format!("jobs of {N_STEPS} steps")),
             row("ended", audit.ended, ""),
-            row("resumed", audit.resumed, "jobs went on with the results of an earlier attempt"),
-            row("reordered", audit.reordered, "of them in a version with another order of steps"),
+            row("resumed", audit.resumed, "jobs resumed with the results of an earlier attempt"),
+            row("reordered", audit.reordered, "of them in a version with a different step order"),
             row("calls", audit.calls, "of the bank"),
             row("repeats", audit.repeats, "calls with an idempotency key that the bank had seen"),
             last_lines(self.verdict, &[], reasons, &self.history, self.repeat_command.as_deref()),
@@ -105,7 +105,7 @@ fn too_little(run: &RunInfo, lines: &[Line], audit: &Audit) -> Option<String> {
     let needed = [
         ("jobs were acknowledged", audit.acknowledged, run.acknowledged_min),
         ("faults came before the last acknowledgement", n_faults as u64, run.faults_min),
-        ("jobs went on with another order of steps", audit.reordered, 1),
+        ("jobs resumed with a different step order", audit.reordered, 1),
     ];
     let (what, n_seen, n_min) = needed.into_iter().find(|(_, n_seen, n_min)| n_seen < n_min)?;
     Some(format!("{n_seen} {what}, and the minimum is {n_min}"))

@@ -100,7 +100,7 @@ pub(super) fn deployments(
             let what = format!("a deploy of {} cannot be verified: {why}", new.name);
             return Err(CliError::Usage {
                 what,
-                help: "leave out this --deploy or --canary; nothing was run",
+                help: "omit this --deploy or --canary; nothing was run",
             });
         }
         new.check_program()?;

@@ -212,7 +212,7 @@ impl Scenario {
         }
         match self.target {
             Role::Follower if self.stays_lone(n_nodes) => {
-                refuse("a lone node has no follower to kill", "add --nodes 3")
+                refuse("a single node has no follower to kill", "add --nodes 3")
             }
             Role::Instance if !self.has_instances() => refuse(
                 "this run has no instances to kill",
@@ -237,20 +237,20 @@ impl Scenario {
                 )
             }
             FaultKind::Partition if self.stays_lone(n_nodes) && !self.has_instances() => {
-                refuse("a lone node has no links to cut", "add --nodes 3")
+                refuse("a single node has no links to cut", "add --nodes 3")
             }
             FaultKind::Rejoin if all.iter().any(|it| it.kind == FaultKind::Restart) => refuse(
                 "the faults rejoin and restart both stop each process in turn",
                 "choose one of them",
             ),
             FaultKind::Replace if self.upgrade_to().is_some() => {
-                refuse("no node can be replaced during an upgrade", "try each in a run of its own")
+                refuse("no node can be replaced during an upgrade", "try each in a separate run")
             }
             FaultKind::Scale if !self.has_instances() => {
                 refuse("this run has no instances to scale", "add --instances 3")
             }
             FaultKind::Break if self.runs_services_once(n_nodes) => refuse(
-                "a broken process needs a healthy process beside it",
+                "a broken process needs a healthy process alongside it",
                 "add --nodes 3 or --instances 3",
             ),
             _ => Ok(()),

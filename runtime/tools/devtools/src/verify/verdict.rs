@@ -45,7 +45,7 @@ impl Recording<'_> {
             BankReport::new(history, &read_history(history)?, &bank::load(history)?, doubts);
         report.repeat_command = repeat_command;
         output.one(&report, BankReport::text)?;
-        let details = "the books beside the history have the details; \
+        let details = "the books next to the history file have the details; \
                        `tidings verify history FILE --bank` checks them again";
         conclude(report.verdict, report.why(), details)
     }
@@ -58,7 +58,7 @@ impl Recording<'_> {
         let mut report = JobsReport::new(history, &read_history(history)?, &entries, doubts);
         report.repeat_command = repeat_command;
         output.one(&report, JobsReport::text)?;
-        let details = "the ledger beside the history has the details; \
+        let details = "the ledger next to the history file has the details; \
                        `tidings verify history FILE --jobs` checks it again";
         conclude(report.verdict, report.why(), details)
     }

@@ -11,7 +11,7 @@ Rows: TypeAlias = Sequence[Sequence[Any]]
 
 ENDED = (
     "the transaction in cx.db has ended; a handler must not commit, roll back or close it, "
-    "and can undo a part of its work with a savepoint"
+    "but can use a savepoint to undo part of its work"
 )
 
 

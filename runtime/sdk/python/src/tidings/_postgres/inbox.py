@@ -102,8 +102,8 @@ class InboxCall:
 
     def _describe_silence(self) -> str:
         if self._connection:
-            return "PostgreSQL does not answer, or another transaction holds a lock"
-        return "the pool has given no connection in time; PostgreSQL is down, or the pool too small"
+            return "PostgreSQL is not responding, or another transaction holds a lock"
+        return "timed out waiting for a connection; PostgreSQL is down, or the pool is too small"
 
     def _fail(self, outcome: Callable[[Delivery], Outcome]) -> None:
         self._outcomes |= {key: outcome(event) for key, event in self._open_events().items()}

@@ -74,8 +74,8 @@ class Publication:
         driver = driver_of(within)
         if driver is None or not driver.is_transaction(within):
             raise TransactionError(
-                "`within` takes a session or a connection of SQLAlchemy, psycopg or Django, "
-                f"but not a {type(within)}"
+                "`within` takes a SQLAlchemy, psycopg or Django session or connection, "
+                f"not a {type(within)}"
             )
         if driver.is_async(within) != is_async:
             client = "tidings.Client" if is_async else "tidings.AsyncClient"
@@ -115,13 +115,15 @@ def _check(event: NewEvent) -> int:
     """Returns the size of the event in the log."""
     id, key = event.id or "", event.key or ""
     if not re.fullmatch(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*", event.topic):
-        raise ValueError(f"the topic {event.topic!r} may have only a-z, 0-9, _, - and single dots")
+        raise ValueError(
+            f"the topic {event.topic!r} may contain only a-z, 0-9, _, - and single dots"
+        )
     words = {"id": id, "type": event.type} if id else {"type": event.type}
     for name, word in words.items():
         if not re.fullmatch(r"[!-~]{1,255}", word):
-            raise ValueError(f"the {name} {word!r} must have 1 to 255 visible ASCII characters")
+            raise ValueError(f"the {name} {word!r} must be 1 to 255 visible ASCII characters")
     if re.search(r"[\x00-\x1f\x7f]", key):
-        raise ValueError(f"the key {key!r} has a control character")
+        raise ValueError(f"the key {key!r} contains a control character")
     n_header_bytes = sum(
         _HEADER_FIXED_BYTES + len((name + value).encode()) for name, value in event.headers or ()
     )
@@ -139,7 +141,7 @@ def _explaining() -> Iterator[None]:
     except Exception as error:
         if sqlstate.has(error, sqlstate.NO_TRANSACTION):
             raise TransactionError(
-                "`within` needs a transaction, but this connection commits each statement"
+                "`within` needs a transaction, but this connection is in autocommit mode"
             ) from error
         if sqlstate.has(error, sqlstate.NOT_SET_UP):
             raise TransactionError(sqlstate.explain(error)) from error

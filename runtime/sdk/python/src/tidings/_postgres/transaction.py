@@ -52,7 +52,7 @@ class Transaction:
     async def begin(self, timeout: float) -> None:
         await self._query(_CONFIGURE, str(min(millis(timeout), _TIMEOUT_MS_MAX)))
         if not self._connection.is_in_transaction:
-            raise Unavailable("the engine has the isolation level AUTOCOMMIT; choose another level")
+            raise Unavailable("the engine's isolation level is AUTOCOMMIT; choose another level")
         await self._query(_GUARD)
 
     async def claim(self, keys: Iterable[InboxKey]) -> set[InboxKey]:
@@ -80,7 +80,7 @@ class Transaction:
         except Exception as error:
             if sqlstate.has(error, sqlstate.ABORTED):
                 raise TransactionError(
-                    "the handler has caught an SQL error, which has aborted its transaction; "
+                    "the handler caught an SQL error, which aborted its transaction; "
                     "run such a statement in a savepoint"
                 ) from None
             raise
@@ -93,7 +93,7 @@ class Transaction:
         if any(relay is None for _, relay in rows):
             raise Unavailable(
                 "no relay would publish the emitted events; add [outbox.NAME] for this database "
-                "to the settings of the nodes, or give a test node the argument `outbox`"
+                "to the node settings, or pass `outbox` to a test node"
             )
         return {key: reason for key, (reason, _) in zip(arguments, rows, strict=True) if reason}
 

@@ -35,7 +35,7 @@ def alias_of(within: Any) -> str:
     """The name of the database of `connection`, or of `connections[alias]`."""
     if not isinstance(within, BaseDatabaseWrapper | ConnectionProxy):
         raise TransactionError(
-            f'`within` takes django.db.connection or connections["alias"], but not a {type(within)}'
+            f'`within` takes django.db.connection or connections["alias"], not a {type(within)}'
         )
     return str(within.alias)
 
@@ -56,7 +56,7 @@ def require_transaction(db: Any) -> None:
         is_open = not db.get_autocommit()
     if not is_open:
         raise TransactionError(
-            f"`within` needs a transaction, but the database {db.alias!r} is in no "
+            f"`within` needs a transaction, but the database {db.alias!r} is outside "
             "`transaction.atomic()`; an async view needs that block in a function for sync_to_async"
         )
 
@@ -121,7 +121,7 @@ class _TransactionThread(CallThread, PinnedThread):
             raise TransactionError("the transaction has ended; a handler must await its tasks")
         if threading.get_ident() != self._loop_thread:
             raise TransactionError(
-                "another event loop cannot reach the transaction of this handler; "
+                "another event loop cannot reach this handler's transaction; "
                 "use async_to_sync instead of asyncio.run"
             )
         return self.enqueue(partial(function, *args, **kwargs))
@@ -169,7 +169,7 @@ class _Connection:
         self._thread.is_lent = False
         if self._db.needs_rollback:
             raise TransactionError(
-                "the handler has caught an SQL error or called set_rollback, so its transaction "
+                "the handler caught an SQL error or called set_rollback, so its transaction "
                 "cannot commit; run such a statement in its own `transaction.atomic()`"
             )
 
@@ -266,4 +266,4 @@ class _Connection:
 
 
 def _refuse_to_close() -> NoReturn:
-    raise TransactionError("a handler must not close the connection of its transaction")
+    raise TransactionError("a handler must not close its transaction's connection")

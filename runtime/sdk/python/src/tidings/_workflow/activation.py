@@ -180,7 +180,7 @@ class Activation:
 
         def answer(_cx: Cx) -> None:
             if record is None:
-                raise Unstorable("wf.reply needs the very object that wf.receive returned")
+                raise Unstorable("wf.reply needs the same object that wf.receive returned")
             encoded = _encode_reply(reply_type_of(type(signal)), reply)
             if record.ticket in self.run.signal_tickets:
                 self.run.signal_tickets.remove(record.ticket)
@@ -476,7 +476,7 @@ class Activation:
         try:
             adapter = result_type(change, returns)
         except Exception as error:
-            reason = f"the once {name!r} needs `returns=` with a type that Pydantic knows"
+            reason = f"the once {name!r} needs `returns=` with a type that Pydantic supports"
             raise Unstorable(reason) from error
         if record is None:
             self.steps.check_none_dropped(name)

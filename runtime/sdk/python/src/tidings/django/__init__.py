@@ -1,4 +1,4 @@
-"""The app for Django: add `"tidings.django"` to `INSTALLED_APPS`.
+"""The Django app: add `"tidings.django"` to `INSTALLED_APPS`.
 
 Example:
     # shop/views.py
@@ -14,7 +14,7 @@ Example:
         Invoice.objects.create(order_id=event.order_id)
 
 `client` and `async_client` are a `tidings.Client` and a `tidings.AsyncClient` that the whole
-project shares. They read the setting `TIDINGS` when they are first used.
+project shares. They read the `TIDINGS` setting on first use.
 """
 
 from ._clients import async_client, client, publish_on_commit

@@ -71,9 +71,10 @@ class _Record:
 
 
 class CapturedEvents:
-    """The events of the shared clients, of `publish_on_commit`, and of the handlers that it calls.
+    """The events captured from the shared clients, `publish_on_commit` and the handlers it calls.
 
-    An event of a transaction counts unless that transaction or its savepoint was rolled back.
+    An event published in a transaction counts unless that transaction or its savepoint was rolled
+    back.
     """
 
     def __init__(self, crash_after_each_step: bool = False) -> None:
@@ -84,7 +85,7 @@ class CapturedEvents:
         self._async_client = _AsyncClient(self._client)
 
     def published(self, model: type[_Event]) -> list[_Event]:
-        """The events of a type in order, without those for a later time."""
+        """Returns the events of a type in order, excluding scheduled ones."""
         return self._decode(model, is_scheduled=False)
 
     def scheduled(self, model: type[_Event]) -> list[_Event]:
@@ -92,7 +93,7 @@ class CapturedEvents:
         return self._decode(model, is_scheduled=True)
 
     def step_calls(self, name: str) -> int:
-        """How often the calls of the steps with this name have started. A replay does not count."""
+        """Returns how many times steps with this name were called. Replays do not count."""
         return self._step_probe.calls[name]
 
     def fail_step(self, name: str, *, times: int, error: Exception | None = None) -> None:
@@ -100,11 +101,10 @@ class CapturedEvents:
         self._step_probe.fail(name, times, None, error)
 
     def deliver(self, *services: Service[Any]) -> None:
-        """Calls the handlers of the published events, and then those of the events that they emit.
+        """Runs the handlers for the published events, and then for the events that they emit.
 
-        The default is all services of the project. Each service gets each event once, as with
-        `handle`. After an exception, the next `deliver` tries that event again, with the steps that
-        it has recorded.
+        Defaults to all of the project's services. Each service receives each event once, as with
+        `handle`. After an exception, the next `deliver` retries that event with its recorded steps.
         """
         chosen = services or find_services().values()
         index = n_calls = 0
@@ -118,7 +118,9 @@ class CapturedEvents:
                 if is_new and service._plan.find(event.topic, event.type):
                     n_calls += 1
                     if n_calls > _CALLS_MAX:
-                        raise ServiceError(f"the handlers still emit after {_CALLS_MAX} calls")
+                        raise ServiceError(
+                            f"the handlers are still emitting after {_CALLS_MAX} calls"
+                        )
                     try:
                         self._call(service, record)
                     except StepCancelled:
@@ -131,12 +133,12 @@ class CapturedEvents:
     def handle(self, service: Service[Any], event: Event | RawEvent) -> Any: ...
 
     def handle(self, service: Service[Any], event: Event | RawEvent) -> Any:
-        """Calls the handler of an event with its hooks, and returns its reply or `None`.
+        """Calls an event's handler and its hooks, and returns the reply or `None`.
 
-        It runs in the transaction of the test, also if it is an `async def`. Its exception is
-        raised, and with a `Database` its changes are then rolled back. Otherwise its `on_commit`
-        hooks run. The states of keys last until the end of the test. Timers, the answers to
-        `cx.ask`, resources and retries need a `live_node`.
+        The handler runs in the test's transaction, even if it is an `async def`. If it raises, the
+        exception propagates, and with a `Database` its changes are rolled back. Otherwise its
+        `on_commit` hooks run. Keyed state lasts until the test ends. Timers, answers to `cx.ask`,
+        resources and retries require a `live_node`.
         """
         record = _Record(encode(event, new_id(), None), len(self._records))
         return self._reply(service, record, type(event))
@@ -260,7 +262,7 @@ class CapturedEvents:
 
 @contextmanager
 def capture_events(*, crash_after_each_step: bool = False) -> Iterator[CapturedEvents]:
-    """Within the block, the shared clients need no node, and the outbox needs no PostgreSQL.
+    """Captures events in memory, so tests can run without a node or a PostgreSQL outbox.
 
     Example:
         class OrderTests(django.test.TestCase):
@@ -271,11 +273,12 @@ def capture_events(*, crash_after_each_step: bool = False) -> Iterator[CapturedE
                     events.deliver()
                 self.assertEqual(Invoice.objects.count(), 1)
 
-    `client.ask` calls the handler at once. Reading a state through a client needs a `live_node`.
-    A workflow starts and receives signals, but its sleeps, asks and result need one too.
+    `client.ask` calls the handler immediately. Reading a state through a client needs a
+    `live_node`. A workflow starts and receives signals, but its sleeps, asks and result need one
+    too.
 
-    Steps are kept in memory. With `crash_after_each_step`, a handler ends whenever it has recorded
-    one, and is called again. That reveals effects outside of steps.
+    Steps are kept in memory. With `crash_after_each_step`, a handler is interrupted after each
+    recorded step and called again, which exposes side effects outside steps.
     """
     events = CapturedEvents(crash_after_each_step)
     with _clients.replaced(events._client, events._async_client):
@@ -438,7 +441,7 @@ def _find_service(service: str | ServiceRef) -> Service[Any]:
     name = name_of_service(service)
     found = service if isinstance(service, Service) else find_services().get(name)
     if found is None:
-        raise ServiceError(f"{name} is no service of this project")
+        raise ServiceError(f"{name} is not a service in this project")
     return found
 
 

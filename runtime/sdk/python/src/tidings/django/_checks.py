@@ -49,7 +49,7 @@ def _check_service(service: Service[Any]) -> Iterator[Any]:
     elif connections[database.using].vendor != "postgresql":
         yield checks.Warning(
             f"{subject}, which is not PostgreSQL",
-            hint="Tests with capture_events work, but runservices refuses this service.",
+            hint="Tests with capture_events work, but runservices rejects this service.",
             id="tidings.W002",
         )
     elif not router.allow_migrate_model(database.using, apps.get_model("tidings.FlushMarker")):

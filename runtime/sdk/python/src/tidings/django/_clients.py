@@ -71,14 +71,15 @@ def publish_on_commit(
     headers: Mapping[str, str] | None = None,
     robust: bool = False,
 ) -> str:
-    """Publishes an event after the current transaction has committed, or at once if there is none.
+    """Publishes an event once the current transaction commits, or immediately if there is none.
 
-    It needs no outbox, and works with any database. But the event is lost if the process dies
-    right after the commit, or if no node answers in time. The end of the `atomic` block then raises
-    `Unavailable`, which `robust` turns into a line of the log. `client.publish(event,
-    within=connection)` loses nothing.
+    This works with any database and without an outbox, but the event is lost if the process dies
+    right after the commit, or if no node responds in time. In the second case, leaving the `atomic`
+    block raises `Unavailable`, or logs it if `robust` is set.
+    `client.publish(event, within=connection)` never loses events.
 
-    Returns the id of the event. Raises `ValueError` at once if JSON would change a value.
+    Returns the event ID. Raises `ValueError` immediately if a value does not round-trip through
+    JSON.
     """
     id = id or new_id()
     encoded = encode(event, id, headers)

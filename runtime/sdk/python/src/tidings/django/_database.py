@@ -13,7 +13,7 @@ _TLS_OPTIONS = ("sslmode", "sslrootcert", "sslcert", "sslkey")
 
 
 class Database(Postgres):
-    """Runs each handler in a `transaction.atomic(using)` that commits once for each event.
+    """Runs each handler in a `transaction.atomic(using)` that commits once per event.
 
     Example:
         billing = tidings.Service("billing", database=tidings.django.Database())
@@ -23,15 +23,15 @@ class Database(Postgres):
             invoice = Invoice.objects.create(order_id=event.order_id)
             cx.emit(Invoiced(invoice_id=invoice.pk))
 
-    The changes of the ORM, the emitted events and the reply commit together. In an `async def`
-    handler, that covers methods such as `acreate`, and `sync_to_async`. It does not cover other
-    databases, or threads that the handler starts. `cx.db` is the connection.
+    ORM changes, emitted events and the reply commit together. In an `async def` handler, that
+    covers methods such as `acreate`, and `sync_to_async`. It does not cover other databases, or
+    threads that the handler starts. `cx.db` is the connection.
 
     A step cannot query this database, because its result would outlive a rollback. Load what the
     step needs before it, and save its result afterwards.
 
-    Hooks of `transaction.on_commit` run after the commit, at most once. Their errors are logged,
-    and do not repeat the event. While the database is down, events wait, and use no attempts.
+    `transaction.on_commit` hooks run after the commit, at most once. Their errors are logged, and
+    do not retry the event. While the database is down, events wait without using attempts.
     """
 
     def __init__(self, using: str = DEFAULT_DB_ALIAS) -> None:

@@ -32,7 +32,7 @@ def find_services() -> dict[str, Service[Any]]:
         for service in _globals(module, Service):
             if services.setdefault(service.name, service) is not service:
                 raise PlanError(
-                    f"two services have the name {service.name}, one of them in "
+                    f"two services are named {service.name}, one of them in "
                     f"{module.__name__}; define it once, and import it in the other module"
                 )
     return dict(sorted(services.items()))

@@ -34,7 +34,7 @@ class LiveNode:
         self._loop = loop
 
     def wait_until_settled(self) -> None:
-        """Waits until the outbox is empty, and each event is settled or waits for a later time."""
+        """Waits until the outbox is empty and every event is settled or not yet due."""
         self.advance()
 
     def advance(
@@ -46,7 +46,7 @@ class LiveNode:
         days: float = 0,
         timeout: Duration = 25,
     ) -> None:
-        """Moves the clock of the node, and waits for all timers, retries and scheduled events."""
+        """Advances the node's clock, and waits for all timers, retries and scheduled events."""
         step = self._node.advance(seconds, minutes=minutes, hours=hours, days=days, timeout=timeout)
         _wait(step, self._loop)
 
@@ -72,7 +72,7 @@ class LiveNode:
         self._node.fail_step(name, times=times, during=during, error=error)
 
     def step_calls(self, name: str) -> int:
-        """How often the calls of the steps with this name have started, once all is settled."""
+        """Returns how many times steps with this name were called, once all events are settled."""
         self.wait_until_settled()
         return self._node.step_calls(name)
 
@@ -84,7 +84,7 @@ def live_node(
     repeat_every_event: bool = False,
     crash_after_each_step: bool = False,
 ) -> Iterator[LiveNode]:
-    """Runs an empty node and services, by default all. The shared clients use that node.
+    """Runs an empty node and the given services (default: all) for the shared clients to use.
 
     Example:
         class OrderTests(django.test.TransactionTestCase):
@@ -95,9 +95,9 @@ def live_node(
                 self.assertEqual(Invoice.objects.count(), 1)
 
     The node relays the outbox of the database `using`, if that is PostgreSQL. With
-    `repeat_every_event`, each event comes twice, as after a crash. With `crash_after_each_step`, it
-    comes again whenever its handler has recorded a step. Raises `ServiceError` in a `TestCase`,
-    whose changes neither the node nor the handlers could see.
+    `repeat_every_event`, each event is delivered twice, as after a crash. With
+    `crash_after_each_step`, it is redelivered after each recorded step. Raises `ServiceError` in a
+    `TestCase`, whose changes neither the node nor the handlers could see.
     """
     if connections[using].in_atomic_block:
         raise ServiceError(

@@ -50,7 +50,7 @@ def unusable_values() -> Iterator[str]:
     try:
         Nodes(**_read(_OF_NODES))
     except (OSError, ValueError) as error:
-        yield f"TIDINGS or a variable TIDINGS_* is unusable: {error}"
+        yield f"TIDINGS or a TIDINGS_* variable is invalid: {error}"
 
 
 def _read(names: frozenset[str]) -> dict[str, Any]:
@@ -74,7 +74,7 @@ def _unmet_expectation(key: str, value: object) -> str | None:
             is_valid = isinstance(seconds, int | float) and seconds >= 0
             return None if is_valid else "a number of seconds or a timedelta, and not negative"
         case "IMPORTS":
-            return None if is_list else "a list of the names of modules"
+            return None if is_list else "a list of module names"
         case "SERVER":
             return None if is_list or isinstance(value, str) else "a URL, or a list of URLs"
         case "CA_FILE":

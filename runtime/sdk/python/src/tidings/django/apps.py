@@ -1,4 +1,4 @@
-"""The configuration of the app, which Django finds by itself."""
+"""The app's configuration, which Django discovers automatically."""
 
 from django.apps import AppConfig
 from django.core import checks

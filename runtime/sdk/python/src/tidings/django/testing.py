@@ -1,4 +1,4 @@
-"""Help for the tests of a Django project, without a node or with a real one.
+"""Test helpers for Django projects, with or without a real node.
 
 With pytest, use the fixtures `tidings_events` and `tidings_live_node`.
 """

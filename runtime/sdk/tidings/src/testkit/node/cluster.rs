@@ -86,11 +86,11 @@ impl TestCluster {
     /// A running node; the first one is 1.
     ///
     /// # Panics
-    /// If the node does not run.
+    /// If the node is not running.
     pub fn node(&self, node: u16) -> &TestNode {
         match self.nodes.get(usize::from(node).wrapping_sub(1)) {
             Some(Slot::Running(running)) => running,
-            _ => panic!("node {node} does not run"),
+            _ => panic!("node {node} is not running"),
         }
     }
 
@@ -148,7 +148,7 @@ impl TestCluster {
         self.any().wait_until_settled(service).await;
     }
 
-    /// As [`TestNode::state`], at any connected node.
+    /// Like [`TestNode::state`], through any connected node.
     ///
     /// # Panics
     /// If the state cannot be read or decoded.
@@ -156,7 +156,7 @@ impl TestCluster {
         self.any().state::<S>(key).await
     }
 
-    /// As [`TestNode::ask`], at any connected node.
+    /// Like [`TestNode::ask`], through any connected node.
     ///
     /// # Panics
     /// If the request gets no reply within an hour.
@@ -164,7 +164,7 @@ impl TestCluster {
         self.any().ask(service, request).await
     }
 
-    /// As [`TestNode::published`], at any connected node.
+    /// Like [`TestNode::published`], through any connected node.
     ///
     /// # Panics
     /// If there is no majority, or an event cannot be decoded.
@@ -172,7 +172,7 @@ impl TestCluster {
         self.any().published().await
     }
 
-    /// As [`TestNode::dead_letters`], at any connected node.
+    /// Like [`TestNode::dead_letters`], through any connected node.
     ///
     /// # Panics
     /// If there is no majority.
@@ -187,10 +187,10 @@ impl TestCluster {
     /// Stops a node like a power failure.
     ///
     /// # Panics
-    /// If the node does not run.
+    /// If the node is not running.
     pub async fn crash(&mut self, node: u16) {
         let Slot::Running(running) = std::mem::replace(self.slot(node), Slot::Changing) else {
-            panic!("node {node} does not run")
+            panic!("node {node} is not running")
         };
         *self.slot(node) = Slot::Stopped(running.crash().await);
     }
@@ -198,10 +198,10 @@ impl TestCluster {
     /// Stops a node like SIGTERM: its handlers finish, and other nodes take over its work.
     ///
     /// # Panics
-    /// If the node does not run.
+    /// If the node is not running.
     pub async fn stop(&mut self, node: u16) {
         let Slot::Running(running) = std::mem::replace(self.slot(node), Slot::Changing) else {
-            panic!("node {node} does not run")
+            panic!("node {node} is not running")
         };
         *self.slot(node) = Slot::Stopped(running.stop().await);
     }
@@ -209,10 +209,10 @@ impl TestCluster {
     /// Starts a stopped node on its disk.
     ///
     /// # Panics
-    /// If the node runs already.
+    /// If the node is already running.
     pub async fn restart(&mut self, node: u16) {
         let Slot::Stopped(stopped) = std::mem::replace(self.slot(node), Slot::Changing) else {
-            panic!("node {node} runs already")
+            panic!("node {node} is already running")
         };
         let services = self.versions.get(&node).unwrap_or(&self.services).clone();
         let network = self.network.clone();
@@ -220,8 +220,8 @@ impl TestCluster {
         *self.slot(node) = Slot::Running(Box::new(started));
     }
 
-    /// Runs another version of the services on one node from now on, as a step of a rolling deploy. A
-    /// running node is [stopped](TestCluster::stop) first. `services` comes from [`TestNode::builder`].
+    /// Deploys another version of the services to one node, as one step of a rolling deploy. A running node is
+    /// [stopped](TestCluster::stop) first. `services` comes from [`TestNode::builder`].
     ///
     /// # Panics
     /// If there is no such node.
@@ -233,8 +233,8 @@ impl TestCluster {
         self.restart(node).await;
     }
 
-    /// Starts a new node, which joins the cluster, and returns it. The number of nodes that vote stays
-    /// odd: the second one waits for the third.
+    /// Starts a new node, which joins the cluster, and returns it. The number of voters stays odd, so the second node
+    /// waits for the third.
     pub async fn add_node(&mut self) -> u16 {
         self.nodes.push(Slot::Stopped(StoppedNode::new()));
         let node = u16::try_from(self.nodes.len()).expect("there are few nodes");
@@ -242,11 +242,11 @@ impl TestCluster {
         node
     }
 
-    /// Creates a credential. `consume` has entries such as `billing=orders,payments`, and `publish` has topics
-    /// or patterns such as `invoices.*`, as in `tidings credential create`.
+    /// Creates a credential. `consume` takes entries such as `billing=orders,payments`, and `publish` takes topics or
+    /// patterns such as `invoices.*`, as in `tidings credential create`.
     ///
     /// # Panics
-    /// If a name is invalid, or the credential exists.
+    /// If a name is invalid, or the credential already exists.
     pub async fn create_credential(
         &self,
         name: &str,
@@ -265,7 +265,7 @@ impl TestCluster {
         credential
     }
 
-    /// Replaces the permissions of a credential, also for its running instances.
+    /// Replaces a credential's permissions, including for running instances.
     ///
     /// # Panics
     /// If a name is invalid, or the credential is revoked.
@@ -296,10 +296,10 @@ impl TestCluster {
         self.change_credential(credential, CredentialChange::SetPermissions(permissions)).await;
     }
 
-    /// Revokes a credential, so that its instances are refused.
+    /// Revokes a credential, so that its instances are rejected.
     ///
     /// # Panics
-    /// If it is revoked already.
+    /// If it is already revoked.
     pub async fn revoke(&self, credential: &TestCredential) {
         self.change_credential(credential, CredentialChange::Revoke).await;
     }
@@ -341,7 +341,7 @@ impl TestCluster {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Instance`](crate::Error::Instance) if the credential is refused, or no node admits the instance.
+    /// [`Error::Instance`](crate::Error::Instance) if the credential is rejected, or no node admits the instance.
     pub async fn start_instance(
         &self,
         credential: &TestCredential,
@@ -350,12 +350,12 @@ impl TestCluster {
         TestInstance::start(&self.network, credential, services.services).await
     }
 
-    /// Cuts the network of a node, until [`TestCluster::reconnect`].
+    /// Cuts a node off from the network until [`TestCluster::reconnect`].
     pub fn isolate(&self, node: u16) {
         self.network.isolate(NodeId::new(node.into()));
     }
 
-    /// Restores the network of an isolated node.
+    /// Reconnects an isolated node.
     pub fn reconnect(&self, node: u16) {
         self.network.reconnect(NodeId::new(node.into()));
     }

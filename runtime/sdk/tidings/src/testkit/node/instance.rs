@@ -14,7 +14,7 @@ use tidings_types::name::GroupName;
 use crate::error::{Error, Result};
 use crate::publish::Publisher;
 
-/// A credential of a [`TestCluster`](super::TestCluster), from
+/// A credential for a [`TestCluster`](super::TestCluster), from
 /// [`create_credential`](super::TestCluster::create_credential).
 #[derive(Clone, Debug)]
 pub struct TestCredential {
@@ -27,7 +27,7 @@ impl TestCredential {
         Self { secret, data_dir: None }
     }
 
-    /// Gives the instances that start with the result a data directory, as the setting `node.data_dir` does.
+    /// Returns a credential whose instances use this data directory, as with the `node.data_dir` setting.
     #[must_use]
     pub fn with_data_dir(&self, data_dir: impl Into<PathBuf>) -> Self {
         Self { data_dir: Some(data_dir.into()), ..self.clone() }
@@ -80,7 +80,7 @@ impl TestInstance {
         self.core.handle.id().to_string()
     }
 
-    /// Publishes with the permissions of the instance.
+    /// Returns a publisher with the instance's permissions.
     pub const fn publisher(&self) -> &Publisher {
         &self.publisher
     }
@@ -90,18 +90,18 @@ impl TestInstance {
         self.core.handle.checks().into_iter().find(|check| !check.ok).map(|check| check.detail)
     }
 
-    /// Cuts the network of the instance, until [`TestInstance::reconnect`].
+    /// Cuts the instance off from the network until [`TestInstance::reconnect`].
     pub fn isolate(&self) {
         self.core.set_isolated(true);
     }
 
-    /// Ends the connections of the instance like a proxy that fails, until [`TestInstance::reconnect`]. To the
-    /// nodes this looks like a crash.
+    /// Closes the instance's connections, as a failing proxy would, until [`TestInstance::reconnect`]. To the nodes
+    /// this looks like a crash.
     pub fn disconnect(&self) {
         self.core.disconnect();
     }
 
-    /// Restores the network of an isolated instance.
+    /// Reconnects an isolated instance.
     pub fn reconnect(&self) {
         self.core.set_isolated(false);
     }
@@ -111,7 +111,7 @@ impl TestInstance {
         Error::wait_for_fatal(&self.core.handle).await
     }
 
-    /// Stops the instance like SIGTERM: its handlers finish, and other members take over its work.
+    /// Stops the instance like SIGTERM: its handlers finish, and other processes take over its work.
     pub async fn stop(self) {
         self.core.drain().await;
     }

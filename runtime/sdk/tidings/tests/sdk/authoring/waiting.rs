@@ -59,6 +59,6 @@ async fn a_wait_that_fails_says_why() {
     let published = node.publish(placed("a")).await;
     let wait = async |group| node.publisher().wait_for(group, &published, 200.millis()).await;
     let late = wait("directory").await.unwrap_err();
-    assert_eq!(late.to_string(), "directory has not handled orders@0 within 200ms");
+    assert_eq!(late.to_string(), "directory did not handle orders@0 within 200ms");
     assert!(matches!(wait("directroy").await, Err(WaitError::NotSubscribed { .. })));
 }

@@ -87,8 +87,8 @@ pub(super) async fn run(
         if request.cursor.as_ref() == Some(&cursor) && !has_waited {
             has_waited = true;
             let hint = format!(
-                "waiting until earlier redriven events are settled; `tidings service show {group}` says why \
-                 they wait. After Ctrl-C, the rest stay dead letters"
+                "waiting until earlier redriven events are settled; `tidings service show {group}` shows why \
+                 they are waiting. If you press Ctrl-C, the rest remain dead letters"
             );
             bar.suspend(|| output.hint(&hint));
         }

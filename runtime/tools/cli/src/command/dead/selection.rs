@@ -8,17 +8,17 @@ use tidings_command::error::CliError;
 /// Conditions that dead letters must meet.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct DeadLetterFilterArgs {
-    /// Only events of this topic
+    /// Only events in this topic
     #[arg(long)]
     topic: Option<String>,
     /// Only events of this type
     #[arg(long = "type", value_name = "TYPE")]
     kind: Option<String>,
-    /// Only with this reason: fatal, attempts_exhausted, undecodable, operator, process_crashed,
+    /// Only dead letters with this reason: fatal, attempts_exhausted, undecodable, operator, process_crashed,
     /// waited_too_long, wrong_topic or unstorable
     #[arg(long)]
     reason: Option<DeadLetterReason>,
-    /// Only with this text in the last error
+    /// Only dead letters whose last error contains this text
     #[arg(long, value_name = "TEXT")]
     error: Option<String>,
     /// Only dead letters since this time (2026-01-02T03:04:05Z) or age (10m)
@@ -41,7 +41,7 @@ impl DeadLetterFilterArgs {
 pub(crate) struct DeadLetterArgs {
     /// The events, each as TOPIC@OFFSET
     events: Vec<EventRef>,
-    /// All dead letters of the service
+    /// All of the service's dead letters
     #[arg(long)]
     all: bool,
     #[command(flatten)]
@@ -61,7 +61,7 @@ impl DeadLetterArgs {
         if u8::from(!events.is_empty()) + u8::from(all) + u8::from(conditions.is_some()) != 1 {
             return Err(CliError::Usage {
                 what: "select dead letters in exactly one way".to_owned(),
-                help: "name them as TOPIC@OFFSET, or use --all, or conditions: \
+                help: "name them as TOPIC@OFFSET, or use --all, or filters: \
                        --topic, --type, --reason, --error, --since, --until",
             });
         }

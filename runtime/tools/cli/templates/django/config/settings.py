@@ -1,4 +1,4 @@
-"""The settings for development. Production needs its own key, hosts and database, and no DEBUG."""
+"""Development settings. Production needs its own key, hosts and database, and no DEBUG."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""The settings of `manage.py test`. For tests on PostgreSQL, add `--settings config.settings`."""
+"""Settings for `manage.py test`. To test on PostgreSQL, add `--settings config.settings`."""
 
 from .settings import *  # noqa: F403
 

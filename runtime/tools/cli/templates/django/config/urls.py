@@ -1,4 +1,4 @@
-"""The routes of the web server."""
+"""URL routes."""
 
 from django.urls import path
 from orders import views

@@ -1,4 +1,4 @@
-"""The application for a web server: `gunicorn config.wsgi`."""
+"""WSGI entry point: `gunicorn config.wsgi`."""
 
 import os
 

@@ -1,4 +1,4 @@
-//! Adds up the orders of each customer.
+//! Adds up each customer's orders.
 
 use tidings::prelude::*;
 

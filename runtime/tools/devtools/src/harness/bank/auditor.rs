@@ -63,7 +63,7 @@ impl Auditor {
     /// Waits until nothing happens any more, and completes the books with the accounts of these nodes. Each node
     /// has its name and its port.
     pub(super) async fn close(&mut self, nodes: &[(String, u16)]) -> Result<(), NoAnswer> {
-        let &(_, port) = nodes.first().ok_or("no node runs")?;
+        let &(_, port) = nodes.first().ok_or("no node is running")?;
         sleep(Duration::from_millis(HOLD_MS_MAX)).await;
         let mut progress = (0, 0);
         let mut progress_at = Instant::now();

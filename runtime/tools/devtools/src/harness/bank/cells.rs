@@ -59,7 +59,7 @@ pub(super) async fn close(
                 progress_at = Instant::now();
             }
             _ if is_last_try => {
-                let what = "the broker is away, or the events between the cells are stuck";
+                let what = "the broker is unavailable, or the events between the cells are stuck";
                 return Err(format!("{what}, for {PATIENCE:?}").into());
             }
             _ => {}

@@ -87,7 +87,7 @@ async fn move_to(
     let list = partitions.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
     let words = format!("cell move --to {to} --partitions {list}");
     let mut done = Move { partitions, began_ms: wall_ms(), ..Move::default() };
-    let mut last_error = "its command has not ended".to_owned();
+    let mut last_error = "its command has not finished".to_owned();
     let repeat = async {
         loop {
             let urls: Vec<_> = ports().iter().map(|it| format!("http://127.0.0.1:{it}")).collect();

@@ -135,9 +135,9 @@ async fn all(
     }
     if let Some(((restore, promised), original)) = backup.zip(books.first()) {
         (screen.say)("restoring the backup into a new cluster");
-        let promised = promised.map_err(|error| format!("the backup has failed: {error}"))?;
+        let promised = promised.map_err(|error| format!("the backup failed: {error}"))?;
         let restored = restore.books(promised, original, bank.n_accounts).await;
-        books.push(restored.map_err(|error| format!("the restore has failed: {error}"))?);
+        books.push(restored.map_err(|error| format!("the restore failed: {error}"))?);
     }
     Ok(())
 }

@@ -113,7 +113,7 @@ impl Audit {
         audit.unfinished = acknowledged.difference(&ended).count() as u64;
         if is_closed {
             for job in acknowledged.difference(&ended) {
-                audit.breach(ENDS, format!("no attempt of job {job} has got all results"));
+                audit.breach(ENDS, format!("no attempt of job {job} received all results"));
             }
         }
         for history in steps.values_mut() {

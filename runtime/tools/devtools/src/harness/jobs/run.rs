@@ -83,8 +83,8 @@ async fn all(
         nemesis.restore_services().await?;
     }
 
-    (screen.say)("waiting until all jobs have ended");
-    let member = nemesis.members().first().copied().ok_or("no node runs")?;
+    (screen.say)("waiting until all jobs have finished");
+    let member = nemesis.members().first().copied().ok_or("no node is running")?;
     ledger.add(&close(&mut inspector(member)).await?)?;
     nemesis.terminate().await.unwrap_or_else(|error| recorder.record(error.line()));
     Ok(())

@@ -104,7 +104,7 @@ impl Nemesis {
         }
         Err(NodeFailure::NotReady {
             name: self.name(node),
-            reason: "it has not got its vote".to_owned(),
+            reason: "it has not become a voter".to_owned(),
         })
     }
 

@@ -26,7 +26,7 @@ impl Nemesis {
         lasts: Duration,
     ) -> Result<String, NodeFailure> {
         let Some(process) = nth(&self.hosts(), choice) else {
-            return Ok("no instance runs, so a fault is skipped".to_owned());
+            return Ok("no instance is running, so a fault is skipped".to_owned());
         };
         self.fault(process, "broken process", Some(Impact::Database));
         let health = |host| if host == process { Health::Refusing } else { Health::Slow };
@@ -42,7 +42,7 @@ impl Nemesis {
     pub(super) async fn outage(&mut self, lasts: Duration) -> Result<String, NodeFailure> {
         let hosts = self.hosts();
         if hosts.is_empty() {
-            return Ok("no instance runs, so a fault is skipped".to_owned());
+            return Ok("no instance is running, so a fault is skipped".to_owned());
         }
         self.record_fault(None, "outage of the database".to_owned(), Some(Impact::Database));
         self.fail_database(|_| Health::Down, lasts).await?;

@@ -167,7 +167,7 @@ async fn a_partition_blames_no_event_and_only_a_long_one_ends_the_instance() {
     assert_eq!(successor.name(), instance.name(), "the id is free again");
     instance.reconnect();
     let refusal = tokio::time::timeout(60.secs(), instance.failed()).await.unwrap();
-    assert!(refusal.to_string().contains("has closed this instance"));
+    assert!(refusal.to_string().contains("cluster closed this instance"));
     platform.publish_round(1, 0).await;
     platform.cluster.wait_until_settled(GROUP).await;
 }

@@ -117,7 +117,7 @@ fn invalid_plans_name_the_setting_and_its_limit() {
             assert!(message.contains($message), "{message}");
         }};
     }
-    refused!(|it| Jobs::each(it).workers(4_097), "4097 workers; allowed are 1 to 4096");
+    refused!(|it| Jobs::each(it).workers(4_097), "4097 workers; the range is 1 to 4096");
     refused!(|it| Jobs::each(it).ignore(Job::TYPE), "handles and ignores job.due.v1");
     refused!(|it| Jobs::each(it).ignore(""), "must have 1 to 255 bytes");
     refused!(|it| Jobs::each(it).limit(Limit::concurrency(0)), "limit has concurrency(0)");
@@ -131,8 +131,8 @@ fn invalid_plans_name_the_setting_and_its_limit() {
             .limit_per_key_prefix('/', Limit::concurrency(1)),
         "end at ':' and at '/'"
     );
-    refused!(|it| Jobs::each(it).batch(0, 1.secs()), "0 events; allowed are 1 to 1024");
-    refused!(|it| Jobs::each(it).batch(1_025, 1.secs()), "1025 events; allowed are 1 to 1024");
+    refused!(|it| Jobs::each(it).batch(0, 1.secs()), "0 events; the range is 1 to 1024");
+    refused!(|it| Jobs::each(it).batch(1_025, 1.secs()), "1025 events; the range is 1 to 1024");
     refused!(|it| Jobs::each(it).batch(10, 2.hours()), "7200s exceeds the limit of 3600s");
     refused!(|it| Jobs::each(it).batch(10, 1.secs()), "no batch handler");
     refused!(|it| Jobs::each(it).propagate("Source"), "the header Source is set by tidings");

@@ -41,7 +41,7 @@ impl TestOutbox {
         let claim = format!("insert into tidings.relay (name) values ('{OUTBOX_NAME}')");
         let preparation = match relay.as_deref() {
             None if handled.is_some() => {
-                return Err(refused("its inbox has rows that no test has written".to_owned()));
+                return Err(refused("its inbox has rows that no test wrote".to_owned()));
             }
             None => claim.as_str(),
             Some(OUTBOX_NAME) => FORGET_EARLIER_TESTS,

@@ -12,7 +12,7 @@ from ..._database import url_of
 class Command(BaseCommand):
     """Prints nothing but the URL, which suits a variable or a `url_file`."""
 
-    help = "Prints the URL of a database, with its password, for [outbox.NAME] of the nodes."
+    help = "Print a database's URL, including its password, for a node's [outbox.NAME] setting."
     requires_system_checks = ()
 
     def add_arguments(self, parser: Any) -> None:

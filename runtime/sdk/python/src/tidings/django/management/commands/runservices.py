@@ -18,7 +18,7 @@ from ... import Database, _reload, _settings, find_services
 class Command(BaseCommand):
     """Exits with 0 after SIGTERM or Ctrl-C, and with 1 if a service cannot run."""
 
-    help = "Runs the services of the installed apps, until SIGTERM or Ctrl-C."
+    help = "Run the installed apps' services until SIGTERM or Ctrl-C."
 
     def add_arguments(self, parser: Any) -> None:
         """The options are spelled as those of `runserver`."""
@@ -26,8 +26,8 @@ class Command(BaseCommand):
         add("names", nargs="*", metavar="service", help="Run only these services.")
         add("--list", action="store_true", help="Print the services and their events, and exit.")
         flag = partial(add, dest="reload", default=SUPPRESS)
-        flag("--reload", action="store_true", help="Restart after a change; default with DEBUG.")
-        flag("--noreload", action="store_false", help="Do not restart after a change.")
+        flag("--reload", action="store_true", help="Restart on changes (default with DEBUG).")
+        flag("--noreload", action="store_false", help="Do not restart on changes.")
 
     def handle(self, names: list[str], **options: Any) -> None:
         """Returns once the running handlers have finished."""
@@ -47,11 +47,13 @@ def _choose(names: list[str]) -> list[Service[Any]]:
     services = find_services()
     if not services:
         raise CommandError(
-            "no service was found; define a tidings.Service in the module `handlers` of an "
+            "no service was found; define a tidings.Service in the `handlers` module of an "
             "installed app, or name its module in TIDINGS['IMPORTS']"
         )
     if unknown := set(names) - services.keys():
-        raise CommandError(f"no service has the name {min(unknown)}; choose: {', '.join(services)}")
+        raise CommandError(
+            f"no service is named {min(unknown)}; choose from: {', '.join(services)}"
+        )
     return [service for name, service in services.items() if name in names or not names]
 
 
