@@ -57,6 +57,8 @@ def main() -> None:
         write_licenses(share)
         write_bill_of_materials(share / "tidings.cdx.json")
         copy_crates(share / "rust")
+        # Errors and `tidings status` refer to these pages by their paths.
+        shutil.copytree(ROOT / "docs", share / "docs", ignore=shutil.ignore_patterns("tools"))
         python = build_python(share / "python")
         typescript = build_typescript(share / "typescript")
         packages = [Path(shutil.copy(library, out)) for library in [python, typescript]]
