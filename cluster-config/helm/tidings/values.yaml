@@ -61,7 +61,7 @@ restore:
 
 serviceMonitor:
   enabled: false
-  # Required. The secret's `credential` entry holds a credential with the `viewer` role.
+  # Required. The secret's `credential` entry holds a credential with the `metrics` role.
   credentialSecret: ""
   interval: 30s
   # The labels that your Prometheus uses to select ServiceMonitors.

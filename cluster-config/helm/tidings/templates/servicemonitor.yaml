@@ -22,7 +22,7 @@ spec:
       interval: {{ .Values.serviceMonitor.interval }}
       authorization:
         credentials:
-          name: {{ required "set serviceMonitor.credentialSecret to a secret with a viewer's credential" .Values.serviceMonitor.credentialSecret }}
+          name: {{ required "set serviceMonitor.credentialSecret to a secret that holds a credential with the metrics role" .Values.serviceMonitor.credentialSecret }}
           key: credential
       {{- with .Values.tls.secretName }}
       tlsConfig:
