@@ -120,7 +120,10 @@ pub(super) fn a_dead_letter_has_its_trace_and_keeps_its_steps_for_a_redrive(it: 
 pub(super) fn another_input_makes_a_dead_letter(it: &Deployment) {
     it.handle("exports", [export("drifting", "drifting", "drift")]);
     let dead_letter = it.dead_letter("drifting").unwrap();
-    assert_contains(dead_letter["message"].as_str().unwrap(), "was recorded with another input");
+    assert_contains(
+        dead_letter["message"].as_str().unwrap(),
+        "was recorded with a different input",
+    );
     assert_eq!(noted(it, "drifting", "charge ").len(), 1);
 }
 

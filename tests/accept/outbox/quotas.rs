@@ -76,7 +76,7 @@ fn the_credential_of_an_outbox_limits_its_topics_and_its_end_stops_the_rows() {
            values ('t', 'a.v1', '0', '{"causationid":"1","source":"mail"}')"#,
     );
     let reports = wait_for_events(&shop.node, REFUSED, 2);
-    assert_contains(&reports[1].to_string(), "in the name of the service mail");
+    assert_contains(&reports[1].to_string(), "on behalf of the service mail");
 
     shop.node.run("credential limit team --publish-rate 10");
     shop.sql(&insert_all(2..=900));

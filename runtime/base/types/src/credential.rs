@@ -407,7 +407,7 @@ pub enum Forbidden {
     #[error("an instance may not run this command")]
     Command,
     #[error(
-        "credential {credential} may not publish in the name of the service {group}; change the header `source`, \
+        "credential {credential} may not publish on behalf of the service {group}; change the header `source`, \
          or leave out `causationid`"
     )]
     Emitter { credential: CredentialName, group: GroupName },
@@ -418,7 +418,7 @@ pub enum Forbidden {
     )]
     InternalTopic { topic: TopicName },
     #[error(
-        "credential {credential} may read no topic of {pattern} as the service {group}; an operator can \
+        "credential {credential} may not read any topic matching {pattern} as the service {group}; an operator can \
          allow it with `tidings credential allow {credential} --consume '{group}={pattern}'`"
     )]
     Pattern { credential: CredentialName, group: String, pattern: TopicPattern },

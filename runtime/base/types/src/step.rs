@@ -158,7 +158,7 @@ pub struct KeyPrefix<'a> {
 /// Part of [`Refused`](crate::effect::Refused): variants may only be added at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum StepRefused {
-    #[error("this attempt no longer counts: its event is settled, or is delivered again")]
+    #[error("this attempt is stale: its event was settled or redelivered")]
     Fenced,
     #[error(
         "the service's steps have used up their memory or disk quota; capacity returns as its jobs finish"
@@ -168,7 +168,7 @@ pub enum StepRefused {
     BadName,
     #[error("the result of the step has {n_bytes} bytes; the limit is {STEP_RESULT_BYTES_MAX}")]
     ResultTooLarge { n_bytes: u64 },
-    #[error("an event can have {EVENT_STEPS_MAX} steps")]
+    #[error("an event can have at most {EVENT_STEPS_MAX} steps")]
     TooMany,
     #[error(
         "the event's original payload, its edited payload and its steps would take {n_bytes} bytes in a dead letter; \
@@ -176,7 +176,7 @@ pub enum StepRefused {
     )]
     TooLarge { n_bytes: u64, n_bytes_max: u64 },
     /// The caller opens the steps from this number to get the record that counts.
-    #[error("the step already has another record")]
+    #[error("the step already has a different record")]
     AlreadyRecorded { number: u16 },
     #[error(
         "the leader cannot read the step results; `tidings status` shows whether its store is corrupted"

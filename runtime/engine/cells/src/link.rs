@@ -46,7 +46,7 @@ pub enum LinkError {
     TooManyCalls,
     #[error("{0} did not answer in time; its cell or the broker may be down")]
     NoReply(Channel),
-    #[error("the broker knows no cell {0}; start that cell first")]
+    #[error("the broker has no record of cell {0}; start that cell first")]
     NoSuchCell(u16),
     /// The settings of this cell contradict those of another cluster.
     #[error("{0}")]

@@ -375,7 +375,7 @@ impl<'a> Principal<'a> {
         match result {
             DeliveryResult::DoneEmitting(_) => {
                 if let Err(refused) = self.check_emitted(check_events()) {
-                    let message = format!("the emitted events were refused: {refused}");
+                    let message = format!("the emitted events were rejected: {refused}");
                     let after = RETRY_DELAY_MAX.min(Duration::from_secs(attempt.into()));
                     *result = DeliveryResult::Retry { after, class: FailureClass::Error, message };
                 }

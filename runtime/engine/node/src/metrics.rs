@@ -66,13 +66,13 @@ impl NodeMetrics {
 
     fn register(&mut self) {
         let r = &mut self.registry;
-        let text = "From handing entries to the log to their being durable";
+        let text = "Time from submitting log entries until they are durable";
         r.register("commit_duration_seconds", text, self.commit_seconds.clone());
-        let text = "One write of the log and its fdatasync";
+        let text = "Duration of one log write, including fdatasync";
         r.register("fsync_duration_seconds", text, self.fsync_seconds.clone());
-        let text = "The last fdatasync of the log, or the running one if it has taken longer";
+        let text = "Duration of the log's last fdatasync, or of the current one if longer";
         r.register("fsync_current_seconds", text, self.current_fsync_seconds.clone());
-        let text = "One flush of the store's write buffer to its file";
+        let text = "Time to flush the store's write buffer to disk";
         r.register("store_flush_duration_seconds", text, self.store_flush_seconds.clone());
         r.register("log_bytes", "Bytes of the log and the archive on disk", self.log_bytes.clone());
         r.register(
@@ -80,14 +80,13 @@ impl NodeMetrics {
             "When all files were last checked",
             self.scrubbed_at.clone(),
         );
-        let text =
-            "When a backup last told this node that it was complete; 0 if none has since its start";
+        let text = "When a backup last reported completion to this node; 0 if none since startup";
         r.register("backup_timestamp_seconds", text, self.backed_up_at.clone());
-        let text = "Resident memory of the node's process; 0 where the system does not tell";
+        let text = "Resident memory of the node's process; 0 if unavailable";
         r.register("memory_resident_bytes", text, self.resident_bytes.clone());
         let text = "The memory that the node should stay within";
         r.register("memory_budget_bytes", text, self.memory_budget_bytes.clone());
-        let text = "Events that are appended to their topic later";
+        let text = "Events scheduled for later delivery";
         r.register("scheduled_events", text, self.scheduled_events.clone());
         r.register("dead_letters", "Events that became dead letters", self.dead_letters.clone());
         r.register("cancelled_events", "Events that were cancelled", self.cancelled_events.clone());

@@ -168,11 +168,11 @@ impl Metrics {
 
     fn register(&mut self, of_attempts: &AttemptMetrics) {
         let r = &mut self.registry;
-        let text = "Time that handlers took with one event";
+        let text = "Handler duration per event";
         r.register("handler_duration_seconds", text, of_attempts.handler_seconds.clone());
         let text = "Attempts to handle an event; ignored means that its type has no handler";
         r.register("attempts", text, of_attempts.attempts.clone());
-        let text = "Answers to tickets that have done nothing; every node counts all of them";
+        let text = "Ticket replies that had no effect; every node reports the full count";
         r.register("missed_tickets", text, of_attempts.missed_tickets.clone());
         r.register("service_lag_events", "Events not settled", self.group_lag.clone());
         let text = "Age of the oldest event that is not settled, by its publisher's clock";
@@ -190,22 +190,22 @@ impl Metrics {
         r.register("bridge_events", text, self.bridge_copied.clone());
         let text = "Copied events that may have been copied before";
         r.register("bridge_repeated_events", text, self.bridge_repeated.clone());
-        let text = "Messages that cannot become events";
+        let text = "Messages that could not be converted to events";
         r.register("bridge_refused_messages", text, self.bridge_refused.clone());
-        r.register("bridge_lag_events", "Events that are to be copied", self.bridge_lag.clone());
+        r.register("bridge_lag_events", "Events waiting to be copied", self.bridge_lag.clone());
         let text = "0 while the bridge is failing";
         r.register("bridge_up", text, self.bridges_up.clone());
         let text = "Partitions that the cell owns";
         r.register("cell_partitions", text, self.cell_partitions.clone());
-        let text = "Unfinished moves of partitions from and to the cell";
+        let text = "Partition moves in progress into or out of the cell";
         r.register("cell_moves", text, self.cell_moves.clone());
         let text = "Events that the broker has not confirmed";
         r.register("cell_unsent_events", text, self.cell_unsent_events.clone());
         let text = "Age of the oldest event that the broker has not confirmed";
         r.register("cell_oldest_unsent_seconds", text, self.cell_oldest_unsent_seconds.clone());
-        let text = "Messages that wait for the cell at the broker, as far as it knows";
+        let text = "Last known number of messages waiting for the cell at the broker";
         r.register("cell_unread_messages", text, self.cell_unread_messages.clone());
-        let text = "Age of the oldest message that waits for the cell at the broker";
+        let text = "Age of the oldest message waiting for the cell at the broker";
         r.register("cell_oldest_unread_seconds", text, self.cell_oldest_unread_seconds.clone());
         let text = "1 while there is a link to the peer";
         r.register("link_up", text, self.links_up.clone());
@@ -217,11 +217,11 @@ impl Metrics {
         r.register("entries_behind", text, self.entries_behind.clone());
         r.register("term", "Raft term", self.term.clone());
         r.register("disk_free_bytes", "Free bytes on the disk", self.disk_free_bytes.clone());
-        let text = "Memory of the writes that the store has not flushed yet";
+        let text = "Memory used by the store's unflushed writes";
         r.register("store_buffer_bytes", text, self.store_buffer_bytes.clone());
         let text = "Corrupted or missing parts of the data directory that were repaired";
         r.register("repairs", text, self.repairs.clone());
-        let text = "Corrupted parts of which no answering node has a good copy";
+        let text = "Corrupted parts with no good copy on any reachable node";
         r.register("repairs_without_copy", text, self.repairs_without_copy.clone());
         let text = "1 if publishing and delivery continue when this node stops";
         r.register("safe_to_stop", text, self.safe_to_stop.clone());
@@ -234,9 +234,9 @@ impl Metrics {
         let text = "When the certificate in use expires, in seconds since 1970";
         r.register("certificate_expiry_timestamp_seconds", text, self.certificate_expiry.clone());
         r.register("http_requests", "HTTP requests answered", self.requests.answered.clone());
-        let text = "From the head of a request to the head of its response";
+        let text = "Time from receiving request headers to sending response headers";
         r.register("http_request_duration_seconds", text, self.requests.seconds.clone());
-        r.register("http_sockets", "Open WebSockets of clients", self.http_sockets.clone());
+        r.register("http_sockets", "Open client WebSockets", self.http_sockets.clone());
     }
 
     /// The metrics as OpenMetrics text, with the line that ends it.
@@ -271,40 +271,40 @@ type Sample = (Vec<(&'static str, String)>, u64);
 type GaugeOf<T> = (&'static str, &'static str, fn(&T) -> Vec<Sample>);
 
 const GROUP_GAUGES: [GaugeOf<ServiceInfo>; 4] = [
-    ("service_state", "1 for the state that the service is in", |group| {
+    ("service_state", "1 for the service's current state", |group| {
         vec![(vec![("state", group.state.to_string())], 1)]
     }),
-    ("dead_letters_held", "Dead letters that wait for an operator", |it| plain(it.dead_letters)),
-    ("retrying_events", "Failed events with another attempt to come", |it| plain(it.retrying)),
-    ("service_open_tickets", "Requests that wait for a reply to their ticket", |it| {
+    ("dead_letters_held", "Dead letters waiting for an operator", |it| plain(it.dead_letters)),
+    ("retrying_events", "Failed events waiting for a retry", |it| plain(it.retrying)),
+    ("service_open_tickets", "Requests waiting for a reply to their ticket", |it| {
         plain(it.open_tickets)
     }),
 ];
 
 const STATE_GAUGES: [GaugeOf<KeyedStateInfo>; 4] = [
     ("service_state_entries", "Entries in the maps of all keys", |it| plain(it.entries)),
-    ("service_open_asks", "Asks that wait for answers", |it| plain(it.open_asks)),
-    ("service_ask_memory_bytes", "Memory of the asks", |it| plain(it.ask_memory_bytes)),
-    ("service_ask_memory_limit_bytes", "Quota of that memory", |it| plain(it.ask_memory_bytes_max)),
+    ("service_open_asks", "Asks waiting for answers", |it| plain(it.open_asks)),
+    ("service_ask_memory_bytes", "Memory used by asks", |it| plain(it.ask_memory_bytes)),
+    ("service_ask_memory_limit_bytes", "Ask memory quota", |it| plain(it.ask_memory_bytes_max)),
 ];
 
 const RUN_GAUGES: [GaugeOf<RunCounts>; 3] = [
-    ("service_open_runs", "Workflow runs that have waited and not finished", |it| plain(it.open)),
-    ("service_queued_runs", "Workflow runs behind another run of their key", |it| plain(it.queued)),
+    ("service_open_runs", "Unfinished workflow runs that reached a wait", |it| plain(it.open)),
+    ("service_queued_runs", "Workflow runs queued behind their key's run", |it| plain(it.queued)),
     ("service_failed_runs", "Workflow runs that failed in the last day", |it| plain(it.failed)),
 ];
 
 const BACKLOG_GAUGES: [GaugeOf<BacklogInfo>; 13] = [
-    ("service_waiting_events", "Events that wait, by the reason why their key waits", |backlog| {
+    ("service_waiting_events", "Waiting events, by their key's wait reason", |backlog| {
         backlog.reasons.iter().map(|count| by_reason(count, count.events)).collect()
     }),
-    ("service_waiting_keys", "Keys with waiting events, by the reason why they wait", |backlog| {
+    ("service_waiting_keys", "Keys with waiting events, by wait reason", |backlog| {
         backlog.reasons.iter().map(|count| by_reason(count, count.keys)).collect()
     }),
-    ("service_largest_key_events", "Waiting events of the key that has the most", |backlog| {
+    ("service_largest_key_events", "Largest backlog of a single key, in events", |backlog| {
         plain(backlog.keys.first().map_or(0, |key| key.events))
     }),
-    ("tenant_waiting_events", "Events that wait for the limit of ten tenants at most", |backlog| {
+    ("tenant_waiting_events", "Events held by a tenant limit (up to ten tenants)", |backlog| {
         let mut tenants: Vec<_> = backlog.tenants.iter().collect();
         // Long names are cut, and equal labels would make the whole response invalid.
         tenants.sort_by_key(|tenant| &tenant.tenant);
@@ -317,13 +317,13 @@ const BACKLOG_GAUGES: [GaugeOf<BacklogInfo>; 13] = [
     ("service_runnable_events", "Events that workers could start, for autoscalers", |it| {
         plain(it.runnable)
     }),
-    ("service_backlog_events", "Events that are read and not settled", |it| plain(it.events)),
+    ("service_backlog_events", "Events read but not yet settled", |it| plain(it.events)),
     ("service_backlog_limit_events", "Backlog at which reading stops", |it| plain(it.events_max)),
     ("service_unread_events", "Events that the leader has not read yet", |it| plain(it.unread)),
-    ("service_payload_bytes", "Events in the leader's memory", |it| plain(it.payload_bytes)),
-    ("service_payload_limit_bytes", "Limit of that memory", |it| plain(it.payload_bytes_max)),
-    ("service_workers", "Workers that take events, on all nodes", |it| plain(it.workers.into())),
-    ("service_busy_workers", "Workers that have an event", |it| plain(it.busy_workers.into())),
+    ("service_payload_bytes", "Payload bytes in leader memory", |it| plain(it.payload_bytes)),
+    ("service_payload_limit_bytes", "Payload memory limit", |it| plain(it.payload_bytes_max)),
+    ("service_workers", "Workers across all nodes", |it| plain(it.workers.into())),
+    ("service_busy_workers", "Workers handling an event", |it| plain(it.busy_workers.into())),
 ];
 
 /// Each group, with the backlog that this node last got from the leader. The labels of these
@@ -378,7 +378,7 @@ impl TopicMetrics {
 
 impl Collector for TopicMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let help = "Events that were appended to the topic; every node counts all of them";
+        let help = "Events appended to the topic; every node reports the full count";
         let mut counter =
             encoder.encode_descriptor("events_published", help, None, MetricType::Counter)?;
         for (topic, end) in self.0.lock().iter() {

@@ -95,7 +95,7 @@ async def test_another_input_makes_a_dead_letter(world: World) -> None:
             await cx.step("pay", world.gives("pay", 1), input="bob" if world.has_failed else "ann")
         world.fail_once()
 
-    assert "another input" in str(await world.settle(handle))
+    assert "different input" in str(await world.settle(handle))
     assert world.calls == {"pay": 1}
 
 
@@ -202,7 +202,7 @@ async def test_a_result_without_json_makes_a_dead_letter(world: World, result: o
         with suppress(Exception):
             await cx.step("pay", world.gives("pay", result))
 
-    assert "its effect has happened" in str(await world.settle(handle))
+    assert "took effect" in str(await world.settle(handle))
     assert world.calls == {"pay": 1}
 
 
@@ -249,7 +249,7 @@ async def test_a_final_failure_is_the_same_in_each_run(world: World) -> None:
             world.fail_once()
             raise
 
-    assert await world.settle(handle) == "the step 'pay' has failed: no funds"
+    assert await world.settle(handle) == "the step 'pay' failed: no funds"
     assert seen == [(StepFailed, "pay", "no funds")] * 2 and world.calls == {"pay": 1}
 
 

@@ -191,7 +191,7 @@ async def delete_and_change(wf: Workflow[int]) -> None:
         (lambda wf: wf.once("a", lambda cx: wf.sleep("b", 1)), "inside the once 'a'"),
         (lambda wf: wf.once("a", change_and_fail), "half done"),
         (lambda wf: wf.once("a", lambda cx: Decimal(1)), "returns="),
-        (lambda wf: asyncio.gather(wf.step("a", slow), wf.once("b", increment)), "runs beside 'a'"),
+        (lambda wf: asyncio.gather(wf.step("a", slow), wf.once("b", increment)), "overlaps 'a'"),
         (lambda wf: wf.step("a", lambda: 1), "lambda key:"),
         (lambda wf: wf.step("a", 1), "lambda key:"),
         (lambda wf: wf.receive("a", Job, timeout=-1), "until="),
@@ -232,7 +232,7 @@ async def test_a_broken_rule_pauses_the_run_until_it_is_fixed(broken: Body, erro
         (script("a continue"), "continue_as_new, but .* wf.patched"),
         (script("a receive:sleep"), "recorded as `sleep`"),
         (script("once:a sleep"), "recorded as `step`"),
-        (lambda wf: wf.step("a", slow, returns=int), "does not fit its type"),
+        (lambda wf: wf.step("a", slow, returns=int), "does not match its type"),
     ],
 )
 async def test_an_incompatible_deploy_pauses_the_run(deployed: Body, error: str) -> None:
@@ -254,7 +254,7 @@ async def test_a_replay_checks_inputs_and_inner_names() -> None:
     key = await started(body)
     assert "'inner' is used twice" in await key.advance(DAY)
     input = 2
-    assert "another input" in await key.resume()
+    assert "different input" in await key.resume()
 
 
 async def test_patched_is_false_only_where_a_run_has_passed() -> None:
@@ -281,7 +281,7 @@ async def test_a_version_without_the_workflow_can_only_terminate_its_runs() -> N
     key = await started(script("sleep"))
     key.service = Service("flows")
     key.service.workflow(other)
-    assert re.match("retry: .*lacks the function", await key.advance(DAY))
+    assert re.match("retry: .*no workflow function", await key.advance(DAY))
     await key.cancel(force=True)
     assert key.replies["r1"].startswith("cancelled")
 
@@ -482,7 +482,7 @@ async def test_every_signal_request_gets_an_answer() -> None:
     await key.advance(1)
     await key.send(Add(), "e")
     assert key.replies["b"] == 2
-    for id, text in [("c", "did not reply"), ("d", "without receiving"), ("e", "is late")]:
+    for id, text in [("c", "did not reply"), ("d", "without receiving"), ("e", "too late")]:
         assert re.match(f"failed: .*{text}", key.replies[id])
 
 

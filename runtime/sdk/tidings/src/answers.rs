@@ -127,7 +127,7 @@ pub enum NoAnswer {
     #[error("the answer to the request is unavailable")]
     Unavailable,
     /// The handler succeeded, but its reply is not a valid [`Event::Reply`] for the request.
-    #[error("the reply does not fit the reply type of the request")]
+    #[error("the reply does not match the request's reply type")]
     Undecodable,
 }
 
@@ -217,7 +217,7 @@ impl<T> Answers<T> {
             .find(|asked| !(reader.has_type)(&asked.kind));
         if let Some(asked) = unlisted {
             // The retry may go to a process of the release that has asked.
-            let reason = format!("this handler takes no answers to {}", asked.kind);
+            let reason = format!("this handler does not accept answers to {}", asked.kind);
             return Err(reader.fail(Failure::retryable(reason)));
         }
         Ok(page)

@@ -111,7 +111,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> Map<K, V> {
         Loaded::decode(&self.format, entry.version, &entry.json).map_err(|error| {
             let reason = match error {
                 UnreadableState::Newer { stored, known } => format!(
-                    "it has version {stored}, and this process knows only versions up to {known}"
+                    "it has version {stored}, but this process only supports versions up to {known}"
                 ),
                 UnreadableState::Undecodable { version, reason } => {
                     format!("it has version {version} and cannot be decoded: {reason}")

@@ -72,7 +72,7 @@ async fn handle_with_row(
         Err(error) => return worker_context.undecodable(&delivery, &error, events),
     };
     if delivery.event.key().is_empty() {
-        let failure = Failure::fatal("the event has no key, and a stateful service needs one");
+        let failure = Failure::fatal("the event has no key, but a stateful service needs one");
         return worker_context.failed(&delivery, &failure, events);
     }
     let mut row = kept.row.clone();

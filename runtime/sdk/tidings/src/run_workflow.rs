@@ -129,11 +129,11 @@ fn reject_invalid(
 ) -> Option<DeliveryResult> {
     let event = &delivery.event;
     if is_tombstone(event.payload(), event.headers()) {
-        let failure = Failure::skip("the event is a tombstone, and workflows take none");
+        let failure = Failure::skip("the event is a tombstone, which workflows do not accept");
         return Some(worker_context.failed(delivery, &failure, events));
     }
     if event.key().is_empty() {
-        let failure = Failure::fatal("the event has no key, and a workflow needs one");
+        let failure = Failure::fatal("the event has no key, but a workflow needs one");
         return Some(worker_context.failed(delivery, &failure, events));
     }
     let error = match serde_json::from_slice::<&RawValue>(event.payload()) {

@@ -36,7 +36,9 @@ const GROWTH_BYTES: usize = 128;
 #[non_exhaustive]
 pub enum UnreadableState {
     /// A newer version of the service has stored it.
-    #[error("the state has version {stored}, and this process knows only versions up to {known}")]
+    #[error(
+        "the state has version {stored}, but this process only supports versions up to {known}"
+    )]
     Newer {
         /// The version of the stored state.
         stored: u32,

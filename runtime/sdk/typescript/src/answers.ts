@@ -189,7 +189,7 @@ export class PagedAnswers implements Answers<RequestType> {
   }: AnswerItem): AnyAnswer {
     const known = this.#types.get(type);
     // Another version of the service may have asked. The retry goes to another process.
-    if (!known) throw this.#reader.fail("retry", `this handler takes no answers to ${type}`);
+    if (!known) throw this.#reader.fail("retry", `this handler does not accept answers to ${type}`);
     const request = this.#decodeRequest(known, data);
     let outcome: string = OUTCOMES.has(stored) ? stored : "unavailable";
     let decoded;

@@ -211,7 +211,10 @@ export class Call implements CallView {
         : dataOf(event, type?.data);
     } catch (error) {
       if (isTombstone(event))
-        return { outcome: "skip", error: "the event is a tombstone, and its handler takes none" };
+        return {
+          outcome: "skip",
+          error: "the event is a tombstone, which its handler does not accept",
+        };
       // A malformed start or signal must not pause its key's run.
       const outcome = this.handler.role && !event.has_steps ? "dead_letter" : "undecodable";
       return failed(this.host, event, outcome, describe(error));

@@ -27,7 +27,7 @@ export class StepFailed extends Fatal {
     readonly text: string,
     options: { outcomeUnknown?: boolean } = {},
   ) {
-    super(`the step "${step}" has failed: ${text}`);
+    super(`the step "${step}" failed: ${text}`);
     this.outcomeUnknown = options.outcomeUnknown ?? false;
   }
 }
@@ -65,14 +65,14 @@ export class AskFailed extends StepFailed {
       | "unavailable"
       | "erased"
       | (string & {}),
-    text = `the request has ended with the outcome ${outcome}`,
+    text = `the request ended with the outcome ${outcome}`,
     /** Each request's reply or `AskFailed`, in order. */
     readonly results: readonly unknown[] = [],
   ) {
     super(step, text, { outcomeUnknown: !["failed", "dead_letter", "no_reply"].includes(outcome) });
     // The list contains this error, and a cycle would break loggers that use JSON.stringify.
     Object.defineProperty(this, "results", { enumerable: false });
-    this.message = `the ask "${step}" has failed: ${text}`;
+    this.message = `the ask "${step}" failed: ${text}`;
   }
 }
 

@@ -149,7 +149,7 @@ export class Probes {
     const lines = [
       family("build_info", "gauge", "Version of tidings"),
       `tidings_build_info{version="${VERSION}"} 1`,
-      family("instance_has_leader", "gauge", "1 while this instance can get events"),
+      family("instance_has_leader", "gauge", "1 while this instance can receive events"),
       `tidings_instance_has_leader ${Number(hasLeader)}`,
       family("instance_attempts_total", "counter", "Handler attempts in this instance"),
     ];

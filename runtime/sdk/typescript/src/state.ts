@@ -79,7 +79,7 @@ export class Codec<Value = unknown> {
     const { subject, schema, upgrade } = this.options;
     if (version > this.version) {
       throw new DataError(
-        `the ${subject} has version ${version}, and this process knows only versions up to ${this.version}`,
+        `the ${subject} has version ${version}, but this process only supports versions up to ${this.version}`,
       );
     }
     const state = this.#read(version, json);

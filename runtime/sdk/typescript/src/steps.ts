@@ -351,7 +351,7 @@ export class Steps {
     // A deploy may add or remove the input of a step, so only two hashes can differ.
     if (record.input_hash && inputHash && record.input_hash !== inputHash)
       throw this.#refuse(
-        `the step "${name}" was recorded with another input, so its result does not belong to this call`,
+        `the step "${name}" was recorded with a different input, so its result does not belong to this call`,
       );
     if (isFailure(record)) return this.#raise(task, record);
     if (this.call.hasReturned && !step.parent) {
@@ -362,7 +362,7 @@ export class Steps {
     const { result = null } = record;
     // A run copies the record into its journal later, so the function must not be able to change it.
     if (!schema) return scope && !scope.recorded ? copy(result) : result;
-    const misfit = `the recorded result of the step "${name}" does not fit its schema`;
+    const misfit = `the recorded result of the step "${name}" does not match its schema`;
     const value = this.#orRefuse(misfit, () => decodeResult(schema, result));
     try {
       if (record === earlier) checkReplayed(schema, result);
@@ -374,10 +374,10 @@ export class Steps {
   }
 
   #useName(name: string): void {
-    if (this.call.isBatch) throw this.#refuse("a handler of batches has no steps");
+    if (this.call.isBatch) throw this.#refuse("a batch handler cannot run steps");
     if (this.cx.event.given_up) {
       throw this.#refuse(
-        "a reaction to a dead letter has no steps; let it emit an event that the service handles",
+        "a dead-letter handler cannot run steps; have it emit an event that the service handles",
       );
     }
     if (typeof name !== "string" || !name.isWellFormed())
@@ -448,7 +448,7 @@ export class Steps {
     }
     const drainLeftMs = (this.host.drainDeadline ?? Infinity) - monotonicMs();
     if (!step.parent && drainLeftMs < 2 * records.longestMs + DRAIN_MARGIN_MS) {
-      const reason = "the process is stopping, and has no time for another step";
+      const reason = "the process is stopping, so it cannot start another step";
       this.cx.log.info("the event is given back", { reason });
       throw this.#suspend({ outcome: "release", error: new DOMException(reason, "AbortError") });
     }
@@ -477,7 +477,7 @@ export class Steps {
     const ending = this.#invoke(task);
     if (await endsWithin(policy.timeoutMs, ending))
       return this.#conclude(task, history, await ending);
-    const message = `the step "${step.name}" has exceeded its timeout of ${policy.timeoutMs} ms`;
+    const message = `the step "${step.name}" exceeded its timeout of ${policy.timeoutMs} ms`;
     const error = new DOMException(message, "TimeoutError");
     timeout.abort(error);
     try {
@@ -520,7 +520,7 @@ export class Steps {
       // The call is not at fault, but the next attempt would mistake a `running` record for a crash.
       const isRunning = this.#records!.get(step.name)?.state === "running";
       if (isRunning && this.suspension?.outcome !== "unstorable") {
-        const error = "the call waits for another step or for a read";
+        const error = "the call is waiting for another step or for a read";
         await this.#record(task, { ...history, state: "retrying", error, outcome_unknown: true });
       }
       throw ABANDON;
@@ -724,7 +724,7 @@ export function failureOf({
 }
 
 function suspensionOf(cause: RequestError): Suspension {
-  const error = new Error("the cluster takes no step of this attempt", { cause });
+  const error = new Error("the cluster no longer accepts steps from this attempt", { cause });
   if (cause.status === 507) return { outcome: "no_capacity", error };
   return { outcome: cause.status === 410 ? "release" : "unavailable", error };
 }
@@ -732,5 +732,5 @@ function suspensionOf(cause: RequestError): Suspension {
 function ignore(): void {}
 
 function unrecordable(name: string): string {
-  return `the step "${name}" has run and its effect has happened, but its result cannot be recorded`;
+  return `the step "${name}" ran and took effect, but its result cannot be recorded`;
 }

@@ -65,7 +65,7 @@ suite("steps", () => {
   test(`changed arguments and a repeated name make dead letters, where ${SILENT}`, async () => {
     const charge = (input: string) => (cx: Cx) => cx.step("charge", () => input, { input });
     const changed = await handleOne(node, "changed", deployed(charge("ann"), charge("bob")));
-    assert.match(changed!.message, /"charge" was recorded with another input/);
+    assert.match(changed!.message, /"charge" was recorded with a different input/);
     assert.equal(changed!.steps![0]!.result, "ann");
     const twice = await handleOne(node, "twice", async (cx) => {
       for (const user of ["ann", "bob"]) await charge(user)(cx).catch(() => {});
@@ -113,7 +113,7 @@ suite("steps", () => {
 
   test("a result that cannot be encoded makes a dead letter at once, where Restate 1.8.1 and DBOS 3.9.0 repeat the effect", async () => {
     const dead = await handleOne(node, "unencodable", (cx) => cx.step("ratio", () => 0 / 0));
-    assert.match(dead!.message, /its effect has happened.*JSON has no NaN/);
+    assert.match(dead!.message, /took effect.*JSON has no NaN/);
     assert.equal(node.stepCalls("ratio"), 1);
   });
 

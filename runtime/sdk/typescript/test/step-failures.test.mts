@@ -171,7 +171,7 @@ suite("sagas", () => {
     await until(() => node.heartbeats.length > 0 && journal().includes("failed"));
     assert.equal(caught.length, 0);
     ending.resolve();
-    assert.match((await outcome).error, /"ship" has exceeded its timeout of 1 ms/);
+    assert.match((await outcome).error, /"ship" exceeded its timeout of 1 ms/);
     assert.equal((caught[0] as StepFailed).outcomeUnknown, true);
   });
 

@@ -124,14 +124,14 @@ suite("steps", () => {
     [/used twice/, (cx) => cx.step("a", () => 1).then(() => cx.step("a", never))],
     [/has 0 bytes/, (cx) => cx.step("", never)],
     [/has 130 bytes/, (cx) => cx.step("é".repeat(65), never)],
-    [/another input/, (cx) => cx.step("old", never, { input: 2 })],
+    [/different input/, (cx) => cx.step("old", never, { input: 2 })],
     [/encode the input/, (cx) => cx.step("a", never, { input: NaN })],
-    [/does not fit its schema/, (cx) => cx.step("old", never, { result: z.string() })],
+    [/does not match its schema/, (cx) => cx.step("old", never, { result: z.string() })],
     [/invalid option: attempts is 0/, (cx) => cx.step("a", never, { attempts: 0 })],
     [/result.at: .*type of this Date/, (cx) => cx.step("a", (): any => ({ at: new Date() }))],
     [/result.cents would be lost/, (cx) => cx.step("a", () => new Price())],
-    [/effect has happened.*NaN/, (cx) => cx.step("a", () => NaN)],
-    [/effect has happened.*1048578 bytes/, (cx) => cx.step("a", () => "x".repeat(1 << 20))],
+    [/took effect.*NaN/, (cx) => cx.step("a", () => NaN)],
+    [/took effect.*1048578 bytes/, (cx) => cx.step("a", () => "x".repeat(1 << 20))],
   ];
   for (const [error, handle] of broken) {
     test(`a broken rule counts although the handler swallows it: ${error.source}`, async (t) => {
@@ -215,7 +215,7 @@ suite("steps", () => {
     );
     assert.equal((await outcomeOf(node)).outcome, "retry");
     const { outcome, error, trace } = await outcomeOf(node);
-    assert.deepEqual([outcome, error], ["step_failed", 'the step "a" has failed: declined']);
+    assert.deepEqual([outcome, error], ["step_failed", 'the step "a" failed: declined']);
     assert.match(trace, /Caused by: Fatal: declined\n.*declineCard/);
     assert.deepEqual([node.steps[0]![0].state, node.steps[1]![0].error], ["retrying", "declined"]);
   });
@@ -310,7 +310,7 @@ suite("steps", () => {
     const node = await ScriptedNode.listen(t);
     const batches = service("counter").onBatch(Add.withoutReply(), () => {});
     node.start(batches.around((cx) => cx.step("a", never)));
-    assert.match((await outcomeOf(node)).error, /batches has no steps/);
+    assert.match((await outcomeOf(node)).error, /batch handler cannot run steps/);
   });
 
   test("a test context replays its steps, and shows the new ones and the progress", async () => {

@@ -401,7 +401,7 @@ suite("starts and signals", () => {
       "third",
     ]);
     await node.advance("30d");
-    await assert.rejects(node.ask(flows, Query, { key }), /the signal is late/);
+    await assert.rejects(node.ask(flows, Query, { key }), /the signal arrived too late/);
     await node.advance("62d");
     assert.deepEqual(await mapsOf(key), {});
   });
@@ -483,7 +483,7 @@ suite("failures", () => {
       saga(calls, (wf) => Promise.all([wf.step("b", refuse), wf.step("a", refuse)]), nap),
     );
     await node.advance("1h");
-    await assert.rejects(run.result(), { status: "failed", message: /"a" has failed: refused/ });
+    await assert.rejects(run.result(), { status: "failed", message: /"a" failed: refused/ });
     assert.deepEqual(calls, ["book", "undo StepFailed"]);
   });
 
@@ -680,8 +680,8 @@ suite("a broken rule pauses the run, names it, and commits nothing", () => {
     "a repeated name": [(wf) => step(wf).then(() => sleep(wf, "a")), /used twice/],
     "two waits": [(wf) => Promise.race([sleep(wf), nextPing(wf, "")]), /one thing at a time/],
     "a step beside a wait": [(wf) => Promise.all([sleep(wf), step(wf)]), /one thing at a time/],
-    "a wait beside a step": [(wf) => Promise.all([step(wf), sleep(wf)]), /beside or inside/],
-    "a wait in a step": [(wf) => wf.step("a", () => sleep(wf)), /beside or inside/],
+    "a wait beside a step": [(wf) => Promise.all([step(wf), sleep(wf)]), /overlap or be inside/],
+    "a wait in a step": [(wf) => wf.step("a", () => sleep(wf)), /overlap or be inside/],
     "an emit in a step": [(wf) => wf.step("a", () => wf.emit("b", Noted, "")), /inside the step/],
     "a step in a once": [(wf) => wf.once("b", () => step(wf)), /inside the once/],
     "a deleted state": [
@@ -753,8 +753,11 @@ suite("a broken rule pauses the run, names it, and commits nothing", () => {
     "continues early": [(wf) => wf.continueAsNew({ key: wf.key }), /reached continueAsNew/],
     "fails early": [refuse, /reached the error/],
     "changes a kind": [(wf) => sleep(wf, "outer"), /recorded as step/],
-    "changes an input": [(wf) => wf.step("outer", () => 1, { input: 2 }), /another input/],
-    "changes a type": [(wf) => wf.step("outer", () => "", { result: z.string() }), /does not fit/],
+    "changes an input": [(wf) => wf.step("outer", () => 1, { input: 2 }), /different input/],
+    "changes a type": [
+      (wf) => wf.step("outer", () => "", { result: z.string() }),
+      /does not match/,
+    ],
     "repeats an inner step": [
       (wf) => original(wf, "").then(() => wf.step("next", () => step(wf))),
       /used twice/,

@@ -811,7 +811,7 @@ impl Model {
                 None => found.failed.get(&event_ref).map(|failed| failed.0).unwrap_or_default(),
             };
             if n_crashes > 1 {
-                let message = "the process crashed while it handled the event".to_owned();
+                let message = "the process crashed while handling the event".to_owned();
                 let next = failures.next.given_up().map_or(NextAttempt::NOW, |_| failures.next);
                 failures = found.fail(event_ref, true, next, message, now_ms);
             }

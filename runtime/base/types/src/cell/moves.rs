@@ -161,7 +161,7 @@ pub enum MoveRefused {
     #[error("cell {cell} owns these partitions already")]
     SameCell { cell: u16 },
     #[error(
-        "the broker knows no cell {cell}; start it with the same [cell] settings and its own number"
+        "the broker has no record of cell {cell}; start it with the same [cell] settings and its own number"
     )]
     NoSuchCell { cell: u16 },
     #[error("cell {cell} has just started or was restored; try again when it has caught up")]
@@ -173,8 +173,8 @@ pub enum MoveRefused {
     #[error("cell {cell} does not share the topic {topic}; add it to cell.topics there")]
     LacksTopic { cell: u16, topic: TopicName },
     #[error(
-        "the topic {topic} has another age or compaction in cell {cell}, which could delete the events that move \
-         there; give it the same in both cells; see `tidings topic set --help`"
+        "the topic {topic} has different retention or compaction in cell {cell}, which could delete the events that move \
+         there; use the same settings in both cells; see `tidings topic set --help`"
     )]
     OtherRetention { cell: u16, topic: TopicName },
     #[error("the service {service} has never run in cell {cell}; start it there first")]

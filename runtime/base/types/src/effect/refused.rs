@@ -123,7 +123,7 @@ pub enum Refused {
     #[error(
         "event type limit reached: {GROUP_TYPES_MAX} types and {GROUP_PATTERNS_MAX} patterns per service, and \
          {ALL_TYPES_MAX} types over all services, where a type counts for each of its topics; \
-         `tidings service forget --help` says how to give up types that are no longer used"
+         `tidings service forget --help` says how to remove types that are no longer used"
     )]
     TooManyTypes,
     #[error("service does not remember the event type")]
@@ -135,7 +135,7 @@ pub enum Refused {
     #[error("limit of {CREDENTIALS_MAX} credentials reached")]
     TooManyCredentials,
     #[error(
-        "a credential can name {PERMISSIONS_MAX} services and topics; a pattern such as `orders.*` covers \
+        "a credential can list at most {PERMISSIONS_MAX} services and topics; a pattern such as `orders.*` covers \
          many topics"
     )]
     TooManyPermissions,
@@ -163,7 +163,7 @@ pub enum Refused {
     #[error("the service has dead letters of this topic; redrive or discard them first")]
     HasDeadLetters,
     #[error(
-        "the service keeps no state per key, and cannot begin to, so it cannot gain workflows either; put the state or \
+        "the service is stateless and cannot become stateful, so it cannot add workflows either; put the state or \
          the workflow in a service with a new name"
     )]
     NotStateful,
@@ -216,14 +216,14 @@ pub enum Refused {
     )]
     TopicLeft { topic: TopicName },
     /// Another reader has stored events of the source, or this batch was stored before.
-    #[error("the batch does not continue its source, which is at position {position}")]
+    #[error("the batch does not start at its source's current position, {position}")]
     SourceMoved { position: u64 },
     #[error("limit of {SOURCES_MAX} sources, or of {} MiB for their positions, reached", ALL_SOURCE_OFFSETS_BYTES_MAX >> 20)]
     TooManySources,
     #[error(transparent)]
     Cron(Box<ScheduleRefused>),
     #[error(
-        "the erasures that are not wiped yet have reached their limit of {} KiB; `tidings erase --pending` names \
+        "pending erasures have reached their limit of {} KiB; `tidings erase --pending` names \
          the nodes that they wait for. If such a node is down, start it, or run `tidings node remove`",
         ALL_ERASURES_BYTES_MAX >> 10
     )]
@@ -232,7 +232,7 @@ pub enum Refused {
     Cell(Box<CellConflict>),
     #[error(transparent)]
     ForeignKey(ForeignKey),
-    #[error("the state of the cell has changed since the command was made")]
+    #[error("the cell's state changed after the command was issued")]
     CellChanged,
     #[error(
         "this needs cluster version {needed}; upgrade all nodes first, and see `tidings status` for the progress"
@@ -246,7 +246,7 @@ pub enum Refused {
     )]
     TooManyOpenRequests,
     /// The leader has to look at the asks again.
-    #[error("an ask has changed after the leader has read it")]
+    #[error("an ask changed after the leader read it")]
     AskChanged,
     /// The proposer has to read the journals again.
     #[error("the step history changed after it was read")]

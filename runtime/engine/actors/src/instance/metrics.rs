@@ -50,19 +50,15 @@ impl InstanceMetrics {
 
     fn register(&mut self) {
         let r = &mut self.registry;
-        let text = "Events that this instance has published, without emitted events";
+        let text = "Events published by this instance, excluding emitted events";
         r.register("instance_events_published", text, self.published.clone());
-        r.register("instance_links", "Nodes to which this instance has a link", self.links.clone());
+        r.register("instance_links", "Nodes this instance is connected to", self.links.clone());
         r.register(
             "instance_has_leader",
             "1 while this instance is connected to the leader",
             self.has_leader.clone(),
         );
-        r.register(
-            "instance_attempts",
-            "Attempts of the handlers in this instance",
-            self.attempts.clone(),
-        );
+        r.register("instance_attempts", "Handler attempts in this instance", self.attempts.clone());
     }
 
     pub(crate) fn count_published(&self, topic: TopicName, n_events: u64) {

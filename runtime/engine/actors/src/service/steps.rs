@@ -298,5 +298,5 @@ pub fn note_unreached(process: &ProcessHandle, group: &str, event: &str, names: 
 }
 
 fn unavailable(reason: &dyn fmt::Display) -> StepLogError {
-    StepLogError::Unavailable(format!("the steps of the event are unavailable: {reason}"))
+    StepLogError::Unavailable(format!("the event's steps are unavailable: {reason}"))
 }

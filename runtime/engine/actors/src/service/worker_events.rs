@@ -410,7 +410,7 @@ impl WorkerEvents {
     /// says. A tombstone is skipped, because it has nothing to decode.
     pub fn undecodable(&self, delivery: &Delivery, message: String) -> DeliveryResult {
         if is_tombstone(delivery.event.payload(), delivery.event.headers()) {
-            let reason = "the event is a tombstone, and its handler takes none".to_owned();
+            let reason = "the event is a tombstone, which its handler does not accept".to_owned();
             return DeliveryResult::Skipped { reason };
         }
         match self.parts.policy_of(delivery).last_resort(delivery) {

@@ -85,22 +85,20 @@ impl Metrics {
         let r = &mut self.registry;
         r.register("build", "Version of tidings", Info::new(build));
         r.register("node", "Name of the node", Info::new(vec![("name", node.to_string())]));
-        let text = "From sending a batch to its result";
+        let text = "Time from sending a batch to receiving its result";
         r.register("publish_duration_seconds", text, self.publish_seconds.clone());
-        let text =
-            "Delay of the core's timers, heartbeats among them: above 0.1 s the node is overloaded";
+        let text = "Core timer delay, including heartbeats; above 0.1 s the node is overloaded";
         r.register("timer_delay_seconds", text, self.timer_delay_seconds.clone());
         let text =
             "Bytes in flight by stage: publish (not committed yet) or write (not on disk yet)";
         r.register("in_flight_bytes", text, self.in_flight.clone());
         let text = "Workers and tasks restarted";
         r.register("child_restarts", text, self.child_restarts.clone());
-        let text = "Times that a handler blocked its thread for 3 s";
+        let text = "Number of times a handler blocked its thread for 3 s";
         r.register("handlers_blocked", text, self.handlers_blocked.clone());
-        let text = "Events whose handler has succeeded without reaching all recorded steps";
+        let text = "Events whose handler succeeded without reaching all recorded steps";
         r.register("steps_unreached", text, self.steps_unreached.clone());
-        let text =
-            "How far the clock of this machine is ahead of the time on which the nodes agree";
+        let text = "How far this machine's clock is ahead of cluster time";
         r.register("clock_offset_seconds", text, self.clock_offset_seconds.clone());
     }
 

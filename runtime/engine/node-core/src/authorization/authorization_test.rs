@@ -528,7 +528,7 @@ fn a_forbidden_emit_is_a_failed_attempt_in_reports_and_in_resumes() {
     let emit = |topic| DeliveryResult::DoneEmitting(vec![section(topic, false)]);
     let refused =
         Forbidden::Publish { credential: credential(), topic: TopicName::new("private").unwrap() };
-    let message = format!("the emitted events were refused: {}", Refused::from(refused));
+    let message = format!("the emitted events were rejected: {}", Refused::from(refused));
     let failure = DeliveryResult::Retry {
         after: Duration::from_secs(1),
         class: FailureClass::Error,

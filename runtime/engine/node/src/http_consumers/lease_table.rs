@@ -368,7 +368,7 @@ impl LeaseTable {
             return self.release(expired, now);
         }
         for lease in expired {
-            let error = format!("the lease expired: no report came for {:?}", lease.duration);
+            let error = format!("the lease expired: no report received for {:?}", lease.duration);
             for open in &lease.events {
                 self.finish(open, Outcome::Timeout(error.clone()), None, now);
             }

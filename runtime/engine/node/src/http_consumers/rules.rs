@@ -75,14 +75,14 @@ impl Rules<'_> {
     fn check_state(self, delivery: &Delivery, row: Option<&Row>) -> Result<(), DeliveryResult> {
         let Some(known) = self.consumer.plan.state_version else { return Ok(()) };
         if delivery.event.key().is_empty() {
-            let error = "the event has no key, and a stateful service needs one".to_owned();
+            let error = "the event has no key, but a stateful service needs one".to_owned();
             return Err(self.policy_of(delivery).fatal(delivery, error));
         }
         let Some(Row { version, .. }) = row.filter(|row| row.version > known) else {
             return Ok(());
         };
         let error = format!(
-            "the state has version {version}, and this instance knows only version {known}"
+            "the state has version {version}, but this instance only supports version {known}"
         );
         Err(unreadable_state(delivery, &error))
     }

@@ -255,7 +255,7 @@ fn the_state_of_a_newer_version_waits_for_that_version() {
     new.report_all(&new.lease(), &json!({"outcome": "ack", "state": "new"}));
     wait_for(&node, "/v1/services/mail", |group| {
         assert_eq!(old.ask()["events"], json!([]));
-        group.to_string().contains("knows only version 1")
+        group.to_string().contains("only supports version 1")
     });
     assert_eq!(column(&new.lease(), "state"), json!([{"version": 2, "value": "new"}]));
 }

@@ -76,7 +76,7 @@ class AnswerReader:
     def _decode(self, item: AnswerItem) -> Answer[Any]:
         model = self._requests.get(item.type)
         if model is None:
-            raise UnlistedRequest(f"this handler takes no answers to {item.type}")
+            raise UnlistedRequest(f"this handler does not accept answers to {item.type}")
         try:
             request = model.__pydantic_validator__.validate_json(bytes(item.data))
         except Exception as error:

@@ -384,7 +384,7 @@ def outcome_of(
 
 def _undecodable(delivery: Delivery, scope: Scope, error: Exception) -> Outcome:
     if is_tombstone(delivery):
-        reason = "the event is a tombstone, and its handler takes none"
+        reason = "the event is a tombstone, which its handler does not accept"
         return failed(delivery, scope, "skip", reason)
     return failed(
         delivery, scope, "undecodable", f"cannot decode {delivery.type}: {describe(error)}"
@@ -457,7 +457,7 @@ def _load_state(state_type: StateType, row: Row | None, cx: Cx) -> Loaded:
     """Gives the call its own copy of the state."""
     try:
         if row is None:
-            raise UnreadableState("the node has sent no state for the key")
+            raise UnreadableState("the node did not send the key's state")
         loaded = row.take_state(state_type)
     except UnreadableState as error:
         cx._failed_read = error

@@ -101,4 +101,4 @@ class LeasedStepLog:
             if refused.status == 413 and refused.code:
                 raise Unstorable(str(refused)) from None
             error = NoCapacity if refused.status == _NO_CAPACITY else Unavailable
-            raise error(f"a step was refused: {refused}", False) from None
+            raise error(f"a step was rejected: {refused}", False) from None

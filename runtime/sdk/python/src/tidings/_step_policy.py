@@ -125,7 +125,7 @@ def cancelled(record: Step, earlier: Step | None) -> Step:
 
 def suspended(running: Step) -> Step:
     """The record of a call that is cut short through no fault of its own."""
-    error = "the call waits for another step or for a read"
+    error = "the call is waiting for another step or for a read"
     return replace(running, state="retrying", error=error, outcome_unknown=True)
 
 

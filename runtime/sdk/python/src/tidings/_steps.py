@@ -608,7 +608,7 @@ def _check_input(spec: _Spec, record: Step) -> None:
     # A deploy may add or remove the input of a step, so only two hashes can differ.
     if spec.input_hash and record.input_hash and spec.input_hash != record.input_hash:
         raise Unstorable(
-            f"the step {record.name!r} was recorded with another input, "
+            f"the step {record.name!r} was recorded with a different input, "
             "so its result does not belong to this call"
         )
 
@@ -617,16 +617,14 @@ def _result_of(spec: _Spec, record: Step) -> Any:
     try:
         return decode_result(spec.adapter, bytes(record.result) or b"null")
     except Exception as error:
-        reason = f"the recorded result of the step {record.name!r} does not fit its type"
+        reason = f"the recorded result of the step {record.name!r} does not match its type"
         # During a rolling deploy, another instance may know both fields.
         kind = ServiceError if isinstance(error, RenamedField) else Unstorable
         raise kind(reason) from error
 
 
 def unrecordable(name: str) -> Unstorable:
-    return Unstorable(
-        f"the step {name!r} has run and its effect has happened, but its result cannot be recorded"
-    )
+    return Unstorable(f"the step {name!r} ran and took effect, but its result cannot be recorded")
 
 
 def _ran_inside(inner: Step, outer: Step) -> bool:

@@ -621,7 +621,7 @@ class Cx(Generic[State, Db]):
 
     def _begin_steps(self) -> Steps:
         if isinstance(self, Item) or self._delivery.given_up:
-            reason = "handlers of batches and reactions to dead letters have no steps"
+            reason = "batch handlers and dead-letter handlers cannot run steps"
             self._failed_read = Unstorable(reason)
             raise self._failed_read
         with _first_step_lock:

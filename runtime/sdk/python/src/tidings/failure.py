@@ -56,7 +56,7 @@ class StepFailed(Fatal):
         self.outcome_unknown = outcome_unknown
 
     def __str__(self) -> str:
-        return f"the step {self.name!r} has failed: {self.text}"
+        return f"the step {self.name!r} failed: {self.text}"
 
 
 class StepCancelled(StepFailed):

@@ -71,7 +71,7 @@ class StoredType(Generic[State]):
         if version > self.version:
             raise UnreadableState(
                 f"the {self.noun} has version {version}, "
-                f"and this process knows only versions up to {self.version}"
+                f"but this process only supports versions up to {self.version}"
             )
         try:
             state = self._read(version, stored)

@@ -15,7 +15,7 @@ const OWN_BACKTRACE: &str = "Stack backtrace:";
 /// The recorded failure of a [step](crate::step), which the first attempt and all later attempts get alike. See
 /// [`Failure::step_failed`](super::Failure::step_failed).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the step {name:?} has failed: {text}")]
+#[error("the step {name:?} failed: {text}")]
 #[non_exhaustive]
 pub struct StepFailed {
     /// The name of the step.

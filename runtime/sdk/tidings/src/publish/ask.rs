@@ -125,7 +125,7 @@ pub enum AskError {
         id: EventId,
     },
     /// The event was dead-lettered.
-    #[error("{service} gave up on the event {id}: {message}")]
+    #[error("{service} dead-lettered the event {id}: {message}")]
     DeadLetter {
         /// The service that was asked.
         service: String,

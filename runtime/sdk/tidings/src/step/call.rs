@@ -152,7 +152,7 @@ impl CallSteps {
     async fn suspend_enclosing(&self, step: &ActiveStep<'_>) {
         for id in step.enclosing() {
             let Some(mut record) = self.take_start_record(id) else { continue };
-            record.result = StepResult::Retrying("the call waits for another step".to_owned());
+            record.result = StepResult::Retrying("the call is waiting for another step".to_owned());
             record.history.is_outcome_unknown = true;
             if self.record(record).await.is_err() {
                 return;
@@ -244,7 +244,7 @@ impl CallSteps {
         if time_left < longest * 2 + DRAIN_MARGIN {
             usage.is_giving_back = true;
             return Err(Failure::unavailable(
-                "the process is stopping, and has no time for another step",
+                "the process is stopping, so it cannot start another step",
             ));
         }
         Ok(())
@@ -379,7 +379,7 @@ fn ran_inside(inner: &Step, outer: &Step) -> bool {
 
 pub(super) fn unrecordable(name: &str, reason: &str) -> Failure {
     Failure::unstorable(format!(
-        "the step {name:?} has run and its effect has happened, but its result cannot be recorded: {reason}"
+        "the step {name:?} ran and took effect, but its result cannot be recorded: {reason}"
     ))
 }
 

@@ -81,7 +81,7 @@ impl<'a> PlannedStep<'a> {
         let json = self.outcome(&active, call).await?;
         let name = &self.name;
         let unfit = |reason: String| {
-            format!("the recorded result of the step {name:?} does not fit its type: {reason}")
+            format!("the recorded result of the step {name:?} does not match its type: {reason}")
         };
         let failure = match Json::decode(&json) {
             Ok(value) if !self.steps.is_replayed(name) => return Ok(value),
@@ -104,7 +104,7 @@ impl<'a> PlannedStep<'a> {
         Box::pin(active.track(async move {
             if self.is_in_reaction {
                 return Err(Failure::unstorable(
-                    "a reaction to a dead letter has no steps; let it emit an event that the service handles",
+                    "a dead-letter handler cannot run steps; have it emit an event that the service handles",
                 ));
             }
             let Finished { record, cause } = match self.finish(active, call).await {
@@ -369,7 +369,7 @@ impl<'a> PlannedStep<'a> {
 fn check_input(record: &Step, input_hash: Option<u64>) -> Handled {
     if record.input_hash.zip(input_hash).is_some_and(|(recorded, given)| recorded != given) {
         return Err(Failure::unstorable(format!(
-            "the step {:?} was recorded with another input, so its result does not belong to this call",
+            "the step {:?} was recorded with a different input, so its result does not belong to this call",
             record.name
         )));
     }

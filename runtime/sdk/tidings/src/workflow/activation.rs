@@ -246,7 +246,7 @@ impl Activation {
     fn check_reached_open_wait(&self, place: &str) -> Handled {
         let Some(open) = &self.run.wait else { return Ok(()) };
         Err(Failure::unstorable(format!(
-            "it waits at {:?}, but the function reached {place} without that wait; restore the wait, and guard the \
+            "it is waiting at {:?}, but the function reached {place} without that wait; restore the wait, and guard the \
              change with `patched`",
             open.name
         )))
@@ -270,6 +270,6 @@ fn checked(encoded: Encoded, subject: &str, n_bytes_max: usize) -> Handled<Vec<u
 /// The rule error for a recorded value that a deploy can no longer decode.
 pub(crate) fn unfit(name: &str, reason: &str) -> Failure {
     Failure::unstorable(format!(
-        "the recorded value of {name:?} does not fit its type: {reason}; deploy a type that can read it"
+        "the recorded value of {name:?} does not match its type: {reason}; deploy a type that can read it"
     ))
 }

@@ -15,7 +15,7 @@ pub(super) type RawOutcome = Result<String, NoAnswer>;
 
 /// A workflow's ask in which at least one request got no reply, or that was cancelled. See [`Failure::ask_failed`].
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("the ask {name:?} has failed: {outcome}")]
+#[error("the ask {name:?} failed: {outcome}")]
 pub struct AskFailed {
     /// The ask's name.
     pub name: String,

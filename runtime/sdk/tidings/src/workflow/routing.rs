@@ -88,7 +88,10 @@ impl RunStore {
         let is_addressed = signal.run.is_some();
         match run {
             Some(run) if run.finished_ms.is_some() => {
-                self.skip(&format!("the signal came too late: {} has finished", describe(&run)))?;
+                self.skip(&format!(
+                    "the signal arrived too late: {} has finished",
+                    describe(&run)
+                ))?;
             }
             // This comes first, because the run's workflow may no longer exist.
             Some(run) if self.is_pending(TERMINATE_TIMER_PREFIX, &run) => {
@@ -96,7 +99,7 @@ impl RunStore {
                     return Ok(Routed::Activate(self.wake(run, Trigger::Signal(Box::new(signal)))));
                 }
                 self.skip(&format!(
-                    "the signal came too late: {} is being terminated",
+                    "the signal arrived too late: {} is being terminated",
                     describe(&run)
                 ))?;
             }
@@ -109,7 +112,7 @@ impl RunStore {
                 )));
             }
             None if !is_addressed && self.has_history().await? => {
-                self.skip("the signal came too late: its key's last run has finished")?;
+                self.skip("the signal arrived too late: its key's last run has finished")?;
             }
             _ => {
                 signal.expires_ms = Some(self.now_ms() + EARLY_SIGNAL_KEPT_MS);
@@ -126,7 +129,7 @@ impl RunStore {
             && Some(signal.arrived_ms) <= run.dequeued_ms
         {
             self.skip(
-                "the signal came too late: the run that was open when it was sent has finished",
+                "the signal arrived too late: the run that was open when it was sent has finished",
             )?;
             return Ok(Routed::Ack);
         }
@@ -181,7 +184,7 @@ impl RunStore {
     }
 
     pub(crate) async fn route_answers(&mut self) -> Handled<Routed> {
-        let stale = || Failure::skip("no run waits for these answers any more");
+        let stale = || Failure::skip("no run is waiting for these answers anymore");
         let ended: EndedAsk = Json::decode(self.cx.delivery.event.payload())?;
         if ended.late.is_some() {
             return Err(stale());

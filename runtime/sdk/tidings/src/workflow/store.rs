@@ -68,7 +68,7 @@ impl RunStore {
     pub(crate) fn spec_of(&self, run: &Run) -> Handled<&WorkflowSpec> {
         self.specs.iter().find(|spec| spec.starts_with(&run.workflow)).ok_or_else(|| {
             Failure::retryable(format!(
-                "{} needs a workflow that this instance lacks; deploy it again, or cancel the run with force",
+                "{} needs a workflow that this instance lacks; deploy it again, or force-cancel the run",
                 describe(run)
             ))
         })
@@ -130,7 +130,7 @@ impl RunStore {
         });
         if run.tickets.len() >= TICKETS_MAX {
             let error = format!(
-                "{TICKETS_MAX} callers already wait for {}; fetch its result with a run handle",
+                "{TICKETS_MAX} callers are already waiting for {}; fetch its result with a run handle",
                 describe(&run)
             );
             return self.fail(&ticket, &error);
@@ -198,7 +198,7 @@ impl RunStore {
             if idx * reply_bytes < SLICE_BYTES {
                 self.answer(ticket, result.clone());
             } else {
-                self.fail(ticket, "the run has completed, but too many callers wait for its large result; ask again");
+                self.fail(ticket, "the run completed, but its result is too large for this many callers; ask again");
             }
         }
         for ticket in mem::take(&mut run.signal_tickets) {

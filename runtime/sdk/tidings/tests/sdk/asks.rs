@@ -527,7 +527,7 @@ async fn an_answer_of_a_type_that_the_handler_lacks_fails_it_although_it_ignores
     let node = older.start_on(node.crash().await).await;
     sleep(2 * TIMEOUT).await;
     let dead_letters = format!("{:?}", node.dead_letters().await);
-    assert!(dead_letters.contains("takes no answers to stock.count.v1"), "{dead_letters}");
+    assert!(dead_letters.contains("does not accept answers to stock.count.v1"), "{dead_letters}");
     assert!(lines(&node).await.is_empty());
 }
 

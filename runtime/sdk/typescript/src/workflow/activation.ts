@@ -40,8 +40,9 @@ export async function activate(store: RunStore, run: StoredRun, trigger: Trigger
   if (cancellation) run.cancellation ??= "requested";
 
   const definition = definitionOf(store, run);
-  const input = orRefuse("its input does not fit the schema; deploy a schema that accepts it", () =>
-    decode(definition.type.data, journal.read(run.input), "data"),
+  const input = orRefuse(
+    "its input does not match the schema; deploy a schema that accepts it",
+    () => decode(definition.type.data, journal.read(run.input), "data"),
   );
   const stop = await replay.call(() =>
     definition.call(input, new WorkflowContext(store, replay, definition, trigger)),

@@ -458,7 +458,7 @@ function decodeRecorded(name: string, schema: Schema, json: Json): unknown {
 }
 
 function misfit(name: string): string {
-  return `the recorded value of "${name}" does not fit its schema; deploy a schema that accepts it`;
+  return `the recorded value of "${name}" does not match its schema; deploy a schema that accepts it`;
 }
 
 function repliesOf(results: unknown[]): unknown[] {

@@ -94,7 +94,7 @@ function join(store: RunStore, run: StoredRun): void {
   if (others.length >= TICKETS_MAX)
     return store.fail(
       ticket,
-      `${TICKETS_MAX} callers already wait for ${describeRun(run)}; fetch its result with a run handle`,
+      `${TICKETS_MAX} callers are already waiting for ${describeRun(run)}; fetch its result with a run handle`,
     );
   store.save({ ...run, tickets: [...others, ticket] });
 }
@@ -114,13 +114,14 @@ async function signal(store: RunStore): Promise<void> {
     ticket,
   };
   const run = await store.targetOf(signal, await store.openRun());
-  if (run?.finished_ms) return skip(store, `the signal is late: ${describeRun(run)} has finished`);
+  if (run?.finished_ms)
+    return skip(store, `the signal arrived too late: ${describeRun(run)} has finished`);
   if (run && store.mayReceive(run, signal)) {
     const { wait, generation, dequeued_ms = -Infinity } = run;
     if (!signal.run && !wait && !generation && arrived_ms <= dequeued_ms)
       return skip(
         store,
-        "the signal is late: its run has finished, and the next run had not begun",
+        "the signal arrived too late: its run has finished, and the next run had not begun",
       );
     const mayEndWait = wait?.kind === "receive" && wait.types?.includes(type);
     return mayEndWait ? activate(store, run, { signal }) : store.buffer(signal, run);
@@ -128,7 +129,7 @@ async function signal(store: RunStore): Promise<void> {
   const isEarly = signal.run ? !run : !(await store.hasHistory());
   if (isEarly)
     return store.buffer({ ...signal, expires_ms: store.nowMs() + EARLY_SIGNAL_KEPT_MS }, undefined);
-  if (!run) return skip(store, "the signal is late: this key's last run has finished");
+  if (!run) return skip(store, "the signal arrived too late: this key's last run has finished");
   throw new Fatal(
     `${describeRun(run)} does not receive ${type}; redrive the signal once its run is open`,
   );

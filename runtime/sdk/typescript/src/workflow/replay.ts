@@ -208,7 +208,7 @@ export class Replay {
         const [running = this.steps.unsettled?.name] = this.#runningOnces;
         if (running !== undefined)
           throw new Unstorable(
-            `${subject} began while "${running}" was running; a wait cannot be beside or inside a step or a once, so await that first`,
+            `${subject} began while "${running}" was running; a wait cannot overlap or be inside a step or a once, so await that first`,
           );
         this.#pendingWait = subject;
         const value = await work(yieldOnce);

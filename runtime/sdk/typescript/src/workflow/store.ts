@@ -223,7 +223,7 @@ export class RunStore {
     const nBytes = utf8Length(stringify(signal));
     if (nBytes > SIGNAL_BYTES_MAX)
       throw new Fatal(
-        `${subject}: it has ${nBytes} bytes, and the limit is ${SIGNAL_BYTES_MAX}; redrive it once the run waits for it`,
+        `${subject}: it has ${nBytes} bytes, and the limit is ${SIGNAL_BYTES_MAX}; redrive it once the run is waiting for it`,
       );
     if ((await signals.size()) >= SIGNALS_MAX)
       throw new Fatal(

@@ -483,7 +483,7 @@ class Activation:
             running = [*self.steps.attempt.unawaited, *self._replay.active_onces]
             if uses_state and running:
                 raise Unstorable(
-                    f"the once {name!r} runs beside {running[0]!r}, so a retry might change the "
+                    f"the once {name!r} overlaps {running[0]!r}, so a retry might change the "
                     "state in another order; call it before or after the concurrent work"
                 )
             started_ms, result = self._draft.now_ms(), await self._change(name, change)
@@ -558,7 +558,7 @@ def _decode(name: str, parse: Callable[[bytes], _Result], json: bytes) -> _Resul
         return parse(json)
     except RenamedField as error:
         # During a rolling deploy, another instance may know both fields.
-        raise ServiceError(f"the recorded value of {name!r} does not fit its type") from error
+        raise ServiceError(f"the recorded value of {name!r} does not match its type") from error
     except Exception as error:
         raise _misfit(name, "it cannot be decoded") from error
 
@@ -572,6 +572,6 @@ def _other_requests(name: str) -> Unstorable:
 
 def _misfit(name: str, reason: str) -> Unstorable:
     return Unstorable(
-        f"the recorded value of {name!r} does not fit its type, because {reason}; "
+        f"the recorded value of {name!r} does not match its type, because {reason}; "
         "deploy a version that accepts it"
     )

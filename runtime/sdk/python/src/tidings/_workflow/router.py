@@ -48,7 +48,7 @@ class Router:
         if not cx.key:
             raise Fatal(f"{cx.event_type} belongs to a workflow, so the event needs a key")
         if row is None:
-            raise cx._fail_read(UnreadableState("the node has sent no state for the key"))
+            raise cx._fail_read(UnreadableState("the node did not send the key's state"))
         self._plan = plan
         self._handler = handler
         self._cx = cx
@@ -141,18 +141,18 @@ class Router:
         if run is None:
             if signal.run or not await store.has_had_runs():
                 return await store.buffer(signal, None)
-            return self._skip("the signal is late, because the key's last run has finished")
+            return self._skip("the signal arrived too late: the key's last run has finished")
         if run.is_finished:
-            return self._skip(f"the signal is late, because {run} has finished")
+            return self._skip(f"the signal arrived too late: {run} has finished")
         if run.workflow not in store.workflows:
             if not self._is_terminated(run):
-                raise ServiceError(f"this version lacks the function for {run}")
+                raise ServiceError(f"this version has no workflow function for {run}")
         elif not store.receives(run, signal.type):
             if signal.run or await store.has_had_runs():
                 raise Fatal(f"{run} does not receive {signal.type}; add it to `receives`")
             return await store.buffer(signal, None)
         if not (signal.run or run.has_begun) and self._event_ms() <= (run.dequeued_ms or 0):
-            return self._skip("the signal is late, because it was sent to the key's previous run")
+            return self._skip("the signal arrived too late: it was sent to the key's previous run")
         await self._deliver(signal, run)
 
     async def _deliver(self, signal: Signal, run: Run) -> None:
@@ -160,7 +160,7 @@ class Router:
         if wait and wait.kind == "receive" and signal.type in wait.types:
             await self._activate(run, trigger)
         if trigger.signal and run.is_finished:
-            reason = f"the signal is late, because {run} has finished"
+            reason = f"the signal arrived too late: {run} has finished"
             self._draft.answer(signal.ticket, ReplyFailure("failed", reason))
         elif trigger.signal:
             await self._store.buffer(signal, run)

@@ -95,7 +95,7 @@ class Runner:
             await self._journal.append(steps.terminated_records(self._store.draft.now_ms()))
             return await self._store.finish(run, "cancelled", CANCELLED)
         if self._workflow is None:
-            raise ServiceError(f"this version lacks the function for {run}")
+            raise ServiceError(f"this version has no workflow function for {run}")
         activation = Activation(self._store, self._replay, steps, trigger, self._plan.state_type)
         if is_affected(run, CANCEL_TIMER_PREFIX, cancellations):
             run.cancellation = run.cancellation or "requested"
@@ -119,7 +119,7 @@ class Runner:
         try:
             event = workflow.handler.parse(json)
         except Exception as cause:
-            raise Unstorable("its input no longer fits its type; restore the type") from cause
+            raise Unstorable("its input no longer matches its type; restore the type") from cause
         context: object = (Workflow if _is_async(workflow) else BlockingWorkflow)(activation)
         error: BaseException | None = None
         try:

@@ -88,7 +88,7 @@ class RunStore:
         if run.is_finished:
             draft.answer(ticket, _answer_of(run))
         elif len(others) >= TICKETS_MAX:
-            reason = f"{TICKETS_MAX} callers already wait for {run}; fetch its result by its ID"
+            reason = f"{TICKETS_MAX} callers are already waiting for {run}; fetch its result by ID"
             draft.answer(ticket, ReplyFailure("failed", reason))
         else:
             run.tickets = [*others, ticket]
@@ -161,7 +161,7 @@ class RunStore:
             if not await self._has_early_signal():
                 self.draft.timers[SIGNALS_TIMER] = EARLY_SIGNAL_KEPT_MS
         problem = f"cannot buffer this signal for {run or 'a run that has not started'}"
-        advice = "redrive it once the run waits for it"
+        advice = "redrive it once the run is waiting for it"
         if (n_bytes := len(encode(signal))) > SIGNAL_BYTES_MAX:
             raise Fatal(f"{problem}: its {n_bytes} bytes exceed {SIGNAL_BYTES_MAX}; {advice}")
         if await self.draft.count(SIGNALS_MAP) >= SIGNALS_MAX:

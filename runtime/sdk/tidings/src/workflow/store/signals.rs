@@ -26,7 +26,7 @@ impl RunStore {
         if n_bytes > SIGNAL_BYTES_MAX {
             return Err(Failure::fatal(format!(
                 "the signal for {} has {n_bytes} bytes, and a buffered signal may have {SIGNAL_BYTES_MAX}; \
-                 redrive it once the run waits for it",
+                 redrive it once the run is waiting for it",
                 receiver()
             )));
         }

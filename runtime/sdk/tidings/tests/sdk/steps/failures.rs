@@ -67,7 +67,7 @@ async fn a_redrive_continues_a_compensation_and_never_reverses_it() {
     .await;
     redrive(&settled).await;
     redrive(&settled).await;
-    settled.assert_dead("the step \"ship\" has failed", 3).await;
+    settled.assert_dead("the step \"ship\" failed", 3).await;
     assert_eq!(settled.world.notes(), ["charge", "refund"]);
 }
 

@@ -68,7 +68,7 @@ async fn a_result_that_is_too_large_makes_a_dead_letter() {
         })
     })
     .await;
-    settled.assert_dead("the step \"larger\" has run and its effect has happened", 1).await;
+    settled.assert_dead("the step \"larger\" has run and took effect", 1).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -109,7 +109,7 @@ async fn a_recorded_result_of_another_type_makes_a_dead_letter() {
     })
     .await;
     settled
-        .assert_dead("the recorded result of the step \"charge\" does not fit its type", 2)
+        .assert_dead("the recorded result of the step \"charge\" does not match its type", 2)
         .await;
 }
 
@@ -149,7 +149,7 @@ async fn a_reaction_has_no_steps() {
     assert!(
         node.published::<Alarm>().await[0]
             .text
-            .starts_with("a reaction to a dead letter has no steps")
+            .starts_with("a dead-letter handler cannot run steps")
     );
     assert_eq!(node.step_calls("refund"), 0);
 }

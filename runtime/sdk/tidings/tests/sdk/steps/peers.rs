@@ -41,7 +41,7 @@ async fn another_input_makes_a_dead_letter() {
         })
     })
     .await;
-    settled.assert_dead("the step \"charge\" was recorded with another input", 2).await;
+    settled.assert_dead("the step \"charge\" was recorded with a different input", 2).await;
     assert_eq!(settled.world.notes(), ["bob"]);
 }
 
@@ -198,7 +198,7 @@ async fn a_result_that_cannot_be_encoded_makes_a_dead_letter() {
         })
     })
     .await;
-    settled.assert_dead("its effect has happened", 1).await;
+    settled.assert_dead("took effect", 1).await;
     assert_eq!(settled.calls(), ["charge 1"]);
 }
 
@@ -240,7 +240,7 @@ async fn a_final_failure_is_the_same_in_each_run() {
         })
     })
     .await;
-    settled.assert_dead("the step \"charge\" has failed: invalid digit found in string", 2).await;
+    settled.assert_dead("the step \"charge\" failed: invalid digit found in string", 2).await;
     assert_eq!(settled.world.notes(), ["charge: invalid digit found in string"; 2]);
     assert_eq!(settled.calls(), ["charge 1"]);
 }

@@ -47,7 +47,7 @@ async fn only_an_unhandled_step_failure_pauses() {
     }
     assert_eq!(it.told().await, ["undone"]);
     let run = it.start("unhandled").await;
-    it.assert_paused(&run, "the step \"ship\" has failed").await;
+    it.assert_paused(&run, "the step \"ship\" failed").await;
     it.resume(&run).await;
     run.result(1.mins()).await.unwrap();
     assert!(it.node.dead_letters().await.is_empty());
@@ -118,9 +118,9 @@ async fn a_mistake_pauses_its_run_until_it_is_fixed() {
         ("early restart", "reached `continue_as_new`"),
         ("step kind", "recorded as a sleep"),
         ("wait kind", "recorded as a step"),
-        ("step type", "does not fit"),
-        ("step input", "another input"),
-        ("once type", "does not fit"),
+        ("step type", "does not match"),
+        ("step input", "different input"),
+        ("once type", "does not match"),
         ("repeated", "used twice"),
         ("repeated inner", "used twice"),
         ("undeclared", "`.receives"),

@@ -24,7 +24,7 @@ use crate::state::requests::queries::TicketState;
 /// Why a success must not be committed now.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Rejection {
-    #[error("an ask is malformed, or one of its requests breaks a limit of events")]
+    #[error("an ask is malformed, or one of its requests exceeds an event limit")]
     Malformed,
     #[error("only the handlers of a stateful service can ask")]
     NotStateful,
@@ -46,7 +46,7 @@ pub enum Rejection {
     #[error("replies arrive faster than their asks can be loaded from disk")]
     TooManyReplies,
     #[error(
-        "the state of the service has no capacity for an ask; `tidings status` says how to free space"
+        "the service's state quota is too full for an ask; `tidings status` says how to free space"
     )]
     StateFull,
     #[error("an emitted dead letter is malformed, or is not for the service's timer topic")]

@@ -615,7 +615,7 @@ impl Group {
             is_counted,
             // An event that is given up stays so.
             next: failures.next.given_up().map_or(NextAttempt::NOW, NextAttempt::GivenUp),
-            message: "the process crashed while it handled the event".to_owned(),
+            message: "the process crashed while handling the event".to_owned(),
         };
         Some((n_crashes, self.record_failure(topic, &failed_attempt, now_ms, quota)))
     }
