@@ -320,6 +320,10 @@ mod tests {
             ("[http.port]\nx = 1", "node.toml:1: http.port: expected a string or a whole number"),
             ("[nod]\nid = 1", "node.toml:1: nod is not a setting; did you mean node.id?"),
             ("retention.age = \"1s\"", "node.toml:1: retention.age: 1s is less than 1m"),
+            (
+                "[node]\nmemory = \"256MiB\"\nstore_memory = \"8GiB\"",
+                "node.toml:3: node.store_memory: must be less than node.memory",
+            ),
         ] {
             let (_dir, options) = with_file(file);
             let text = complaint(&options, &[]);

@@ -72,6 +72,11 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
         config.node.store_memory == 0 || config.node.store_memory >= STORE_MEMORY_MIN,
         too_small(config.node.store_memory, STORE_MEMORY_MIN),
     );
+    check(
+        "node.store_memory",
+        config.node.memory == 0 || config.node.store_memory < config.node.memory,
+        "must be less than node.memory, which includes it".to_owned(),
+    );
     let retention = &config.retention;
     check(
         "retention.age",
