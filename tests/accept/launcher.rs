@@ -138,6 +138,10 @@ fn certificates_are_renewed_and_get_a_new_authority() {
     assert!(read("../../new/n2/ca.crt") != authority);
     // An authority is never replaced.
     certs(&folder, &format!("create --cluster {id}")).exits_with(2);
+    // A renewal never brings back an authority that a node has stopped trusting.
+    fs::copy(folder.join("new/ca.crt"), dir.join("n3/ca.crt")).unwrap();
+    let told = certs(&folder, "create --renew").exits_with(2).stderr;
+    assert_contains(&told, "n3 does not trust the authority");
 
     ["n1", "n3"].iter().for_each(|node| fs::remove_dir_all(dir.join(node)).unwrap());
     ["ca.crt", "ca.key"].iter().for_each(|file| fs::remove_file(dir.join(file)).unwrap());
@@ -148,6 +152,22 @@ fn certificates_are_renewed_and_get_a_new_authority() {
     );
     // n2 would not accept another authority.
     certs(&folder, "create").exits_with(2);
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn an_expired_authority_is_shown_and_issues_nothing() {
+    let folder = Folder::new();
+    let dir = folder.join(".tidings/certs");
+    certs(&folder, "create").json();
+    let mut openssl = tool("openssl", ".ci/install-tools");
+    openssl.args("x509 -in n1/ca.crt -signkey ca.key -days -1 -out ca.crt".split(' '));
+    openssl.current_dir(&dir).text();
+    fs::copy(dir.join("ca.crt"), dir.join("n2/ca.crt")).unwrap();
+
+    let shown = certs(&folder, "show").json();
+    assert_eq!([&shown[0]["is_valid"], &shown[1]["is_valid"]], [true, false]);
+    assert_contains(&certs(&folder, "create --renew").exits_with(2).stderr, "ca.crt expired on");
 }
 
 /// People usually add a token to a cluster that exists already, when the first colleague needs a role.

@@ -17,7 +17,7 @@ use tidings_link::cluster::certs::{
 };
 use tidings_types::id::{ClusterId, NodeId};
 use x509_parser::extensions::GeneralName;
-use x509_parser::pem::parse_x509_pem;
+use x509_parser::pem::Pem;
 
 const ABOUT_CREATE: &str = "\
 Create certificates for the nodes in cluster.nodes
@@ -68,6 +68,7 @@ pub(crate) fn run(context: &Context, command: Command) -> Result<(), CliError> {
             let authority = authority_dir(&nodes)?;
             check_authority(&authority, &nodes, renew, cluster)?;
             create_authority(&authority, cluster)?;
+            check_authority_is_current(&authority, &nodes)?;
             for (node, dir) in &nodes {
                 if !issue(&authority, *node, dir)? && renew {
                     certs::issue(&authority, *node, dir)?;
@@ -157,6 +158,26 @@ fn check_authority(
     Ok(())
 }
 
+/// Rejects an authority that has expired or has been rotated out. Issuing would make the nodes trust it again.
+fn check_authority_is_current(dir: &Path, nodes: &[(NodeId, PathBuf)]) -> Result<(), CliError> {
+    let path = dir.join(AUTHORITY);
+    let authority = read_all(&path)?.swap_remove(0);
+    if authority.valid_until < now_seconds() {
+        let what = format!("{} expired on {}", path.display(), day(authority.valid_until));
+        let help = "follow \"Rotate the certificate authority\" in docs/operations/cluster.md";
+        return Err(CliError::Usage { what, help });
+    }
+    for (node, node_dir) in nodes {
+        let trusted = node_dir.join(AUTHORITY);
+        if trusted.exists() && !read_all(&trusted)?.iter().any(|it| it.key == authority.key) {
+            let what = format!("{node} does not trust the authority in {}", path.display());
+            let help = "after a rotation, replace that ca.crt and its ca.key with the new ones";
+            return Err(CliError::Usage { what, help });
+        }
+    }
+    Ok(())
+}
+
 /// The parent of the nodes' certificate directories.
 fn authority_dir(nodes: &[(NodeId, PathBuf)]) -> Result<PathBuf, CliError> {
     let is_shared = nodes.windows(2).any(|pair| matches!(pair, [(_, a), (_, b)] if a == b));
@@ -182,31 +203,70 @@ fn show<'a>(context: &Context, dirs: impl Iterator<Item = &'a Path>) -> Result<(
     })
 }
 
+/// Describes a node's certificate. It is only valid for as long as the authority that issued it.
 fn read(dir: &Path) -> Result<Certificate, CliError> {
     let path = dir.join(CERTIFICATE);
-    let invalid = |problem: String| CertsError::Invalid { path: path.clone(), problem };
-    let pem =
-        fs::read(&path).map_err(|problem| CertsError::Read { path: path.clone(), problem })?;
-    let (_, pem) = parse_x509_pem(&pem).map_err(|error| invalid(error.to_string()))?;
-    let certificate = pem.parse_x509().map_err(|error| invalid(error.to_string()))?;
-    let names = certificate.subject_alternative_name().ok().flatten();
-    let names = names.map(|names| names.value.general_names.as_slice()).unwrap_or_default();
-    let name = names.iter().find_map(|name| match name {
-        GeneralName::DNSName(name) => Some((*name).to_owned()),
-        _ => None,
-    });
-    let validity = certificate.validity();
-    let from = validity.not_before.timestamp();
-    let until = validity.not_after.timestamp();
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64;
+    let certificate = read_all(&path)?.swap_remove(0);
+    let Some(node) = certificate.dns_name else {
+        return Err(CertsError::Invalid { path, problem: "it names no node".to_owned() }.into());
+    };
+    let authorities = read_all(&dir.join(AUTHORITY))?;
+    let issuers = authorities.iter().filter(|it| it.subject == certificate.issuer);
+    let issuer_until = issuers.map(|it| it.valid_until).max().unwrap_or(i64::MAX);
+    let from = certificate.valid_from;
+    let until = certificate.valid_until.min(issuer_until);
     Ok(Certificate {
-        node: name.ok_or_else(|| invalid("it names no node".to_owned()))?,
+        node,
         valid_from: day(from),
         valid_until: day(until),
-        is_valid: (from..=until).contains(&now),
+        is_valid: (from..=until).contains(&now_seconds()),
         cluster: cluster_id(dir)?.to_string(),
         dir: dir.display().to_string(),
     })
+}
+
+/// The fields of an X.509 certificate that these commands use. Times are in seconds since 1970.
+struct Fields {
+    subject: String,
+    issuer: String,
+    dns_name: Option<String>,
+    key: Vec<u8>,
+    valid_from: i64,
+    valid_until: i64,
+}
+
+/// Reads the certificates in a PEM file. Fails unless there is at least one.
+fn read_all(path: &Path) -> Result<Vec<Fields>, CertsError> {
+    let invalid = |problem: String| CertsError::Invalid { path: path.to_owned(), problem };
+    let bytes =
+        fs::read(path).map_err(|problem| CertsError::Read { path: path.to_owned(), problem })?;
+    let mut found = Vec::new();
+    for pem in Pem::iter_from_buffer(&bytes) {
+        let pem = pem.map_err(|error| invalid(error.to_string()))?;
+        let certificate = pem.parse_x509().map_err(|error| invalid(error.to_string()))?;
+        let names = certificate.subject_alternative_name().ok().flatten();
+        let names = names.map(|names| names.value.general_names.as_slice()).unwrap_or_default();
+        let dns_name = names.iter().find_map(|name| match name {
+            GeneralName::DNSName(name) => Some((*name).to_owned()),
+            _ => None,
+        });
+        found.push(Fields {
+            subject: certificate.subject().to_string(),
+            issuer: certificate.issuer().to_string(),
+            dns_name,
+            key: certificate.public_key().raw.to_vec(),
+            valid_from: certificate.validity().not_before.timestamp(),
+            valid_until: certificate.validity().not_after.timestamp(),
+        });
+    }
+    if found.is_empty() {
+        return Err(invalid("it contains no certificate".to_owned()));
+    }
+    Ok(found)
+}
+
+fn now_seconds() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64
 }
 
 fn day(seconds: i64) -> String {
