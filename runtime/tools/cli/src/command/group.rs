@@ -204,6 +204,10 @@ async fn rename(
     old: &str,
     name: String,
 ) -> Result<(), CliError> {
+    if name == old {
+        let what = format!("the service is already called {name}");
+        return Err(CliError::Usage { what, help: "pass the old name first, then the new one" });
+    }
     let renamed = client.call(RenameService::request(old, &RenameRequest { name })).await?;
     let new = &renamed.name;
     output.one(&renamed, |_| format!("service {old} renamed to {new}"))?;

@@ -51,10 +51,10 @@ impl Names {
     /// Tells a user what the numbers in a violation mean.
     pub(super) fn legend(&self) -> String {
         let list = |names: &[String]| {
-            Vec::from_iter((1..).zip(names).map(|(idx, name)| format!("{idx} {name}"))).join(", ")
+            Vec::from_iter((1..).zip(names).map(|(idx, name)| format!("{idx} = {name}"))).join(", ")
         };
         format!(
-            "the history has the groups {}, and the topics {}",
+            "violations refer to services ({}) and topics ({}) by number",
             list(&self.groups),
             list(&self.topics)
         )
