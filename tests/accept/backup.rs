@@ -178,7 +178,7 @@ fn a_backup_under_load_brings_back_a_destroyed_cluster() {
     system.assert_is_back(n_events);
 
     let failure = |words| system.cluster.command(words).try_text().unwrap_err();
-    assert_contains(&failure("backup backups"), "has backups of cluster");
+    assert_contains(&failure("backup backups"), "has backups or exports of cluster");
     assert_contains(&failure("backup restore backups --data lost"), "lost is not empty");
     let (file, _) = files(&system.cluster.folder.join("backups/events")).pop_last().unwrap();
     flip_byte(&file, 99);
@@ -441,4 +441,22 @@ mod slow {
             is_refused.then_some(()).ok_or(nodes[0].to_string())
         });
     }
+}
+
+/// Otherwise the location would reject the exports of its own cluster, and a restore would undo their erasures.
+#[test]
+#[ignore = "acceptance"]
+fn a_location_takes_no_export_of_another_cluster() {
+    let [owner, other] = [(); 2].map(|()| Node::started(tidings("serve")));
+    let backups = owner.folder.join("backups");
+    owner.command("backup").arg(&backups).text();
+    let told = other.command("backup export").arg(&backups).error();
+    assert_contains(&told, "has backups or exports of cluster");
+    owner.command("backup export").arg(&backups).text();
+
+    let exported_first = owner.folder.join("exported-first");
+    other.command("backup export").arg(&exported_first).text();
+    owner.command("backup").arg(&exported_first).text();
+    let told = tidings("backup check").arg(&exported_first).error();
+    assert_contains(&told, "belongs to another cluster");
 }

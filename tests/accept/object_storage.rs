@@ -164,6 +164,13 @@ fn a_wrong_key_an_interrupted_upload_and_a_missing_object_leave_the_first_backup
     }
 
     node.publish_megabytes(20).unwrap();
+    let slow = bucket.with_key(node.command("backup --rate 1KiB"));
+    let mut stopped = Process::start(slow, bucket.folder.join("stopped.log"));
+    stopped.wait_until(PATIENCE, || !bucket.list("locks").is_empty());
+    signal(stopped.pid(), Signal::TERM);
+    stopped.wait(PATIENCE);
+    assert_eq!(bucket.list("locks"), [""; 0]);
+
     let slow = bucket.with_key(node.command("backup --rate 8KiB"));
     let mut interrupted = Process::start(slow, bucket.folder.join("interrupted.log"));
     interrupted.wait_until(PATIENCE, || bucket.list("events").len() > first_files.len());

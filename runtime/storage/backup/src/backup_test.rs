@@ -186,7 +186,7 @@ impl Node {
     fn export(&self, disk: &MemoryDisk, wall_ms: u64) {
         let retractions =
             self.replica.state().restore().retractions(self.cluster.to_string(), wall_ms);
-        add_export(disk, &retractions.encode()).unwrap();
+        add_export(disk, &retractions.encode(), None).unwrap();
     }
 
     fn n_events_with_id(&self, id: &str) -> usize {

@@ -28,7 +28,9 @@ const LOCKS: &str = "locks";
 /// The size of a part. Larger files are uploaded in parts, each with its own timeout and retries.
 const PART_BYTES: usize = 32 << 20;
 const REQUEST_TIMEOUT: &str = "2m";
-const RETRY_FOR: Duration = Duration::from_secs(60);
+const RETRY_FOR: Duration = Duration::from_secs(30);
+/// High enough that [`RETRY_FOR`] ends the retries. The default of ten can be used up in two seconds.
+const RETRIES_MAX: usize = 300;
 
 /// When a lock is renewed, and when it is stale. A request with all its retries must fit between the two.
 #[derive(Clone, Copy, Debug)]
@@ -74,9 +76,14 @@ impl Bucket {
             return Err(invalid("it names no bucket".to_owned()));
         }
         let prefix = Path::parse(prefix).map_err(|error| invalid(error.to_string()))?;
+        let retry = RetryConfig {
+            retry_timeout: RETRY_FOR,
+            max_retries: RETRIES_MAX,
+            ..Default::default()
+        };
         let store = AmazonS3Builder::from_env()
             .with_bucket_name(bucket)
-            .with_retry(RetryConfig { retry_timeout: RETRY_FOR, ..RetryConfig::default() })
+            .with_retry(retry)
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), REQUEST_TIMEOUT)
             // Not every server supports it.
             .with_disable_bulk_delete(true)
@@ -104,6 +111,14 @@ impl Bucket {
     pub fn lock(&self) -> Result<(), BackupError> {
         *self.lock.lock() = Some(self.take_lock(None)?);
         Ok(())
+    }
+
+    /// Releases the lock, if this writer has one. Later writes fail with [`BackupError::LockLost`].
+    pub fn unlock(&self) {
+        if let Some(lock) = self.lock.lock().take() {
+            // Otherwise it becomes stale.
+            let _ = self.delete(&lock.object);
+        }
     }
 
     /// Writes a new lock, which replaces `previous` if this writer has one.
@@ -143,7 +158,7 @@ impl Bucket {
     /// Makes sure that the lock outlasts the next request.
     fn renew_lock(&self) -> io::Result<()> {
         let mut held = self.lock.lock();
-        let lock = held.as_mut().expect("only a locked bucket is changed");
+        let Some(lock) = held.as_mut() else { return Err(io::Error::other(BackupError::LockLost)) };
         if self.clock.now() >= lock.written_at + self.times.renew_after {
             *lock = self.take_lock(Some(&lock.object)).map_err(io::Error::other)?;
         }
@@ -242,9 +257,6 @@ impl Storage for Bucket {
 
 impl Drop for Bucket {
     fn drop(&mut self) {
-        if let Some(lock) = self.lock.get_mut().take() {
-            // Otherwise it becomes stale.
-            let _ = self.delete(&lock.object);
-        }
+        self.unlock();
     }
 }

@@ -122,6 +122,17 @@ impl BackupDirectory {
         }
     }
 
+    /// The ID of the cluster whose backups are here, as text; `None` if no manifest is readable.
+    ///
+    /// It needs no lock, because a manifest appears in one step.
+    ///
+    /// # Errors
+    /// If the directory cannot be listed.
+    pub fn cluster(&self) -> Result<Option<String>, BackupError> {
+        let newest = self.names()?.into_iter().rev().find_map(|name| self.manifest(name).ok());
+        Ok(newest.map(|manifest| manifest.cluster))
+    }
+
     /// The exports in the folder [`EXPORTS`], and in the directory itself. It reads all their bytes.
     ///
     /// # Errors

@@ -22,7 +22,7 @@ pub enum BackupError {
     #[error("backup {number} cannot be read: {unknown}")]
     Version { number: u32, unknown: UnknownVersion },
     #[error(
-        "the directory has backups of cluster {found}, but the node belongs to cluster {asked}"
+        "the directory has backups or exports of cluster {found}, but the node belongs to cluster {asked}"
     )]
     OtherCluster { found: String, asked: String },
     #[error("the export {file} cannot be read: {why}")]

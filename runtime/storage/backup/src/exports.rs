@@ -23,13 +23,21 @@ pub struct Export {
 /// Adds the response of a node to a folder with exports, whose lock the caller must have. Then it removes the exports
 /// that have become redundant, so about one file for each week stays.
 ///
+/// `owner` is the cluster whose backups are next to the folder, if there are any.
+///
 /// # Errors
-/// If the response is invalid, the folder has exports of another cluster, or it cannot be written.
-pub fn add_export(storage: &dyn Storage, bytes: &[u8]) -> Result<Retractions, BackupError> {
+/// If the response is invalid, the location belongs to another cluster, or the folder cannot be written.
+pub fn add_export(
+    storage: &dyn Storage,
+    bytes: &[u8],
+    owner: Option<String>,
+) -> Result<Retractions, BackupError> {
     let new = Retractions::decode(bytes).map_err(invalid)?;
-    let mut others = read_all(storage, "")?.into_iter().filter_map(|export| export.content.ok());
-    if let Some(other) = others.find(|other| other.cluster != new.cluster) {
-        return Err(BackupError::OtherCluster { found: other.cluster, asked: new.cluster });
+    let exports = read_all(storage, "")?.into_iter().filter_map(|export| export.content.ok());
+    for found in owner.into_iter().chain(exports.map(|export| export.cluster)) {
+        if found != new.cluster {
+            return Err(BackupError::OtherCluster { found, asked: new.cluster });
+        }
     }
     let name = format!("{:020}{SUFFIX}", new.applied.get());
     storage.write("", &name, bytes).map_err(failed("writing", &name))?;

@@ -107,6 +107,11 @@ impl RealDisk {
         Ok(disk)
     }
 
+    /// Opens the directory read-only and without its lock, so another process may change it at any time.
+    pub fn open_unlocked(root: impl Into<PathBuf>) -> Self {
+        Self { root: root.into(), is_read_only: true, dirs: Mutex::default(), _lock: None }
+    }
+
     /// Opens the directory read-only: every change fails. Locks it if it has a lock file.
     ///
     /// # Errors

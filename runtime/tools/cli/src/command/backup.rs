@@ -20,7 +20,8 @@ use tidings::api::{
     time_text,
 };
 use tidings_backup::{
-    BackupError, BackupOptions, EXPORTS, Exported, Listed, Source, Summary, add_export, create,
+    BackupDirectory, BackupError, BackupOptions, EXPORTS, Export, Exported, Listed, Source,
+    Summary, add_export, create,
 };
 use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
@@ -142,8 +143,9 @@ fn export(context: &Context, dir: &Path, key: &KeyFlag) -> Result<(), CliError> 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut source = Cluster { client: context.client()?, runtime, rate: 0, next_at: None };
     let bytes = source.get(&ExportRetractions::request())?;
+    let owner = key.backups(dir, Access::Peek)?.cluster().map_err(|error| failure(dir, &error))?;
     let folder = dir.join(EXPORTS);
-    let added = add_export(&*key.open(&folder, Access::AddExport)?, &bytes);
+    let added = add_export(&*key.open(&folder, Access::AddExport)?, &bytes, owner);
     let exported = added.map_err(|error| failure(&folder, &error))?;
     let time = time_text(exported.wall_ms);
     let n_erasures = exported.n_erasures();
@@ -236,15 +238,26 @@ fn list(context: &Context, dir: &Path, key: &KeyFlag, is_check: bool) -> Result<
             return Err(CliError::Node { exit: 1, code: "T0622", what, help });
         }
     }
-    let exports = backups.exports().map_err(|error| failure(dir, &error))?;
-    let times: Result<Vec<_>, _> =
-        exports.into_iter().map(|export| export.content.map(|it| it.wall_ms)).collect();
-    if let Some(newest_ms) = times.map_err(|error| failure(dir, &error))?.into_iter().max() {
+    if let Some(newest_ms) = newest_export_ms(&backups).map_err(|error| failure(dir, &error))? {
         let time = time_text(newest_ms);
         output.hint(&format!("the newest export of erasures and revocations is from {time}"));
     }
     output.next_here(&[&format!("tidings backup restore {} --data NEW", key.arguments(dir))]);
     Ok(())
+}
+
+/// The wall time of the newest export. Fails if a restore could not use one of the exports.
+fn newest_export_ms(backups: &BackupDirectory) -> Result<Option<u64>, BackupError> {
+    let owner = backups.cluster()?;
+    let mut newest_ms = None;
+    for Export { file, content } in backups.exports()? {
+        let export = content?;
+        if owner.as_ref().is_some_and(|owner| *owner != export.cluster) {
+            return Err(BackupError::ForeignExport { file, cluster: export.cluster });
+        }
+        newest_ms = newest_ms.max(Some(export.wall_ms));
+    }
+    Ok(newest_ms)
 }
 
 enum Failure {

@@ -22,6 +22,8 @@ pub(crate) struct KeyFlag {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
     Read,
+    /// Reads without a lock, so that it neither waits for a running backup nor blocks one.
+    Peek,
     AddBackup,
     /// The location is the folder of exports, which has a lock of its own.
     AddExport,
@@ -68,7 +70,7 @@ fn open_storage(location: &Path, access: Access) -> Result<Arc<dyn Storage>, Cli
         return open_bucket(location, access);
     }
     // Otherwise the backup would silently go into a local directory such as `gs:`.
-    if text.contains("://") {
+    if text.contains("://") || text.starts_with("s3:") {
         let what = format!("{text} is neither a directory nor an s3:// URL");
         let help =
             "other object stores work through their S3 API; set AWS_ENDPOINT_URL to its address";
@@ -76,6 +78,7 @@ fn open_storage(location: &Path, access: Access) -> Result<Arc<dyn Storage>, Cli
     }
     let opened = match access {
         Access::Read => RealDisk::open_read_only(location),
+        Access::Peek => Ok(RealDisk::open_unlocked(location)),
         Access::AddBackup | Access::AddExport => RealDisk::open(location),
     };
     match opened {
@@ -96,10 +99,40 @@ fn open_bucket(location: &Path, access: Access) -> Result<Arc<dyn Storage>, CliE
     let clock = Arc::new(tidings_actors::time::clock::SystemClock);
     let bucket =
         tidings_backup::Bucket::open(&location.to_string_lossy(), clock).map_err(failed)?;
-    if access != Access::Read {
+    let bucket = Arc::new(bucket);
+    if matches!(access, Access::AddBackup | Access::AddExport) {
+        unlock_on_signal(Arc::downgrade(&bucket))?;
         bucket.lock().map_err(failed)?;
     }
-    Ok(Arc::new(bucket))
+    Ok(bucket)
+}
+
+/// Makes Ctrl-C and SIGTERM release the lock before they end the process, so that the next backup need not wait.
+#[cfg(feature = "s3")]
+fn unlock_on_signal(bucket: std::sync::Weak<tidings_backup::Bucket>) -> std::io::Result<()> {
+    use tokio::signal::unix::{SignalKind, signal};
+
+    /// The user may have pressed Ctrl-C because the server is not responding.
+    const UNLOCK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (mut terminate, mut interrupt) = {
+        let _entered = runtime.enter();
+        (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?)
+    };
+    let wait = async move {
+        let received = tokio::select! {
+            _ = terminate.recv() => SignalKind::terminate(),
+            _ = interrupt.recv() => SignalKind::interrupt(),
+        };
+        if let Some(bucket) = bucket.upgrade() {
+            let unlocked = tokio::task::spawn_blocking(move || bucket.unlock());
+            let _ = tokio::time::timeout(UNLOCK_TIMEOUT, unlocked).await;
+        }
+        std::process::exit(128 + received.as_raw_value());
+    };
+    std::thread::Builder::new().spawn(move || runtime.block_on(wait))?;
+    Ok(())
 }
 
 #[cfg(feature = "s3")]

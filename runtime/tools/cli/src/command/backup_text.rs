@@ -56,7 +56,10 @@ pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
         BackupError::OtherCluster { .. } | BackupError::IsDataDirectory => {
             "choose a new directory; a restored or recovered cluster is a new cluster"
         }
-        BackupError::NothingOfCluster { .. } | BackupError::ForeignExport { .. } => {
+        BackupError::ForeignExport { .. } => {
+            "move that file away; each cluster needs its own location"
+        }
+        BackupError::NothingOfCluster { .. } => {
             "with --exports, pass a directory that `tidings backup` or `tidings backup export` wrote for that cluster"
         }
         BackupError::CorruptedExport { .. } => {
@@ -90,6 +93,9 @@ pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
         | BackupError::Read(_)
         | BackupError::Replay(_) => "use another node, or restore a backup",
         BackupError::InvalidExport { .. } => "use the version of tidings that the nodes run",
+        BackupError::Io { .. } if dir.starts_with("s3:") => {
+            "check the credentials, the region and the endpoint in the AWS_ variables; earlier backups are unchanged"
+        }
         BackupError::Version { .. }
         | BackupError::EmptyLog
         | BackupError::Open(_)
