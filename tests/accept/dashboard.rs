@@ -112,7 +112,7 @@ fn an_event_can_be_followed(browser: &mut Browser, demo: &Node) {
     browser.wait_for("document.querySelectorAll('.step .result').length === 4");
     browser.wait_for_text("notifications");
     browser.click(".step a", "mail.sent.v1");
-    browser.wait_for_text("while handling");
+    browser.wait_for_text("while it handled");
     browser.wait_for_text("analytics");
     browser.click(".cause a", "user.signed_up.v1");
     browser.wait_for("document.querySelector('h1').textContent === 'user.signed_up.v1'");
