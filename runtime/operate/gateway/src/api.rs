@@ -10,7 +10,6 @@ use axum::http::Uri;
 use serde::de::DeserializeOwned;
 use tidings_actors::publish::RawPublisher;
 use tidings_admin::{Admin, CellScope};
-use tidings_api::error_codes;
 use tidings_api::routes::Route;
 use tidings_api::{AuditRecord, Endpoint, HasBody};
 use tidings_node::handle::NodeHandle;
@@ -21,7 +20,7 @@ pub(crate) use self::response::{ApiResult, Content, Reply};
 use self::response::{cleared, description, json, ok, ok_cleared, ok_for, untyped};
 use crate::body::{BodyBudget, HeldMemory, RequestBody};
 use crate::caller::Caller;
-use crate::event_request::json_problem;
+use crate::event_request::parse_object;
 use crate::identity::Identity;
 use crate::limits::{BODIES_BYTES_MAX, COMMAND_BYTES_MAX};
 use crate::live::Live;
@@ -158,14 +157,7 @@ impl Api {
         demand_json(request.http.headers())?;
         let caller = request.caller();
         let body = self.read_body(&caller, request.http.into_body(), n_bytes_max).await?;
-        // serde would take a list for the fields in their order.
-        if body.bytes.trim_ascii_start().starts_with(b"[") {
-            return Err(Problem::new(
-                error_codes::WRONG_SHAPE,
-                "the body must be a JSON object, not a list",
-            ));
-        }
-        let parser = || serde_json::from_slice(&body.bytes).map_err(|error| json_problem(&error));
+        let parser = || parse_object(&body.bytes);
         Ok((caller.parse(self.handle(), body.bytes.len(), parser).await?, body))
     }
 }

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use axum::http::HeaderMap;
 use bytes::Bytes;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::error::Category;
 use tidings_api::error_codes;
 use tidings_api::{EventBody, Text};
@@ -293,6 +293,16 @@ fn read_object(json: &str, line: usize) -> Result<EventRequest<'_>, Problem> {
     })
 }
 
+/// Parses a request body that must be a JSON object.
+pub(crate) fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
+    // serde would take a list for the fields in their order.
+    if body.trim_ascii_start().starts_with(b"[") {
+        let detail = "the body must be a JSON object, not a list";
+        return Err(Problem::new(error_codes::WRONG_SHAPE, detail));
+    }
+    serde_json::from_slice(body).map_err(|error| json_problem(&error))
+}
+
 /// Distinguishes invalid JSON from valid JSON with unexpected fields.
 pub(crate) fn json_problem(error: &serde_json::Error) -> Problem {
     let code = match error.classify() {
@@ -314,6 +324,17 @@ mod tests {
     use tidings_types::limits::HEADERS_BYTES_MAX;
 
     use super::*;
+
+    #[test]
+    fn a_list_is_not_taken_for_the_fields_of_an_object() {
+        #[derive(Debug, serde::Deserialize)]
+        struct Body {
+            name: String,
+        }
+        assert_eq!(parse_object::<Body>(br#" {"name": "a"}"#).unwrap().name, "a");
+        let problem = parse_object::<Body>(br#" ["a"]"#).unwrap_err();
+        assert_eq!(problem.code().code, error_codes::WRONG_SHAPE.code);
+    }
 
     fn code(result: Result<EventRequest<'_>, Problem>) -> &'static str {
         result.unwrap_err().code().code

@@ -33,7 +33,7 @@ use crate::api::service_call::ServiceCall;
 use crate::api::{Api, ApiResult, Call, Content, cleared, ok, ok_cleared};
 use crate::body::HeldMemory;
 use crate::consumer::{client_id, consumer, lease_call, wrong};
-use crate::event_request::json_problem;
+use crate::event_request::parse_object;
 use crate::forward::Forwardable;
 use crate::limits::{
     BODIES_BYTES_MAX, CREDENTIAL_CHECK_INTERVAL, FORWARDED_WAIT_MS, LEASE_REQUEST_BYTES_MAX,
@@ -142,7 +142,7 @@ impl CheckedRequest {
     async fn new(api: &Api, call: ServiceCall, user_agent: &str) -> Result<Self, Problem> {
         let ServiceCall { service, caller, body, .. } = &call;
         let parser = || {
-            let body = serde_json::from_slice(&body.bytes).map_err(|error| json_problem(&error))?;
+            let body = parse_object(&body.bytes)?;
             let consumer =
                 consumer(service.clone(), &body, caller.credential().cloned(), user_agent)?;
             Ok((consumer, lease_call(&body, caller.secret())?))

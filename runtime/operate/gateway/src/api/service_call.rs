@@ -8,7 +8,7 @@ use tidings_types::name::GroupName;
 use crate::api::{Api, Incoming, Reply, cleared};
 use crate::body::RequestBody;
 use crate::caller::Caller;
-use crate::event_request::json_problem;
+use crate::event_request::parse_object;
 use crate::forward::{IsForwarded, read_response, write_post};
 use crate::identity::{Clearance, Identity};
 use crate::params::{demand_json, group};
@@ -55,8 +55,7 @@ impl ServiceCall {
 
     pub(super) async fn parse<T: DeserializeOwned + Send>(&self, api: &Api) -> Result<T, Problem> {
         let bytes = &self.body.bytes;
-        let parser = || serde_json::from_slice(bytes).map_err(|error| json_problem(&error));
-        self.caller.parse(api.handle(), bytes.len(), parser).await
+        self.caller.parse(api.handle(), bytes.len(), || parse_object(bytes)).await
     }
 
     /// Finds the attempts of at least one token, or forwards the call to their host. `path` builds its route's path.
