@@ -187,7 +187,7 @@ async fn an_event_that_blocks_every_node_is_named() {
     cluster.gate.close_for(&[(1, "poison"), (2, "poison"), (3, "poison")]);
     publish(&cluster.nodes[0], "k", "poison").await;
     let is_named = |_: &_, problems: &[ProblemInfo]| {
-        problems.iter().any(|it| it.detail.contains("users@0 blocks a thread in 3 processes"))
+        problems.iter().any(|it| it.detail.contains("users@0 is blocking a thread in 3 processes"))
     };
     let found = cluster.until("the event is named", is_named).await;
     let problem = found.problems.iter().find(|it| it.title == "readers is blocked on n1, n2, n3");

@@ -134,7 +134,7 @@ async def test_a_handler_gets_the_answers_of_all_pages() -> None:
     assert (mixed[2].error, mixed.context(Trip).name, mixed.is_late) == ("broken", "Rome", False)
     assert len(erased) == 1 and not erased.have_all_replied
     unknown = await rehearse_answers(service, [item(0, type="other.v1")]).handle(Job())
-    assert unknown["outcome"] == "retry" and "no answers to other.v1" in unknown["error"]
+    assert unknown["outcome"] == "retry" and "not accept answers to other.v1" in unknown["error"]
     unfit = await rehearse_answers(service, [item(0, data=7)]).handle(Job())
     assert unfit["outcome"] == "unstorable"
 

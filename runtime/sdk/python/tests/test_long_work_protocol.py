@@ -193,7 +193,7 @@ async def test_a_batch_has_no_steps() -> None:
             batch[0].step("a", str)
 
     async with leasing_to(service) as leases:
-        assert "batches" in (await leases.handle(Job()))["error"]
+        assert "cannot run steps" in (await leases.handle(Job()))["error"]
 
 
 async def test_heartbeats_have_the_progress_and_the_step() -> None:

@@ -68,7 +68,7 @@ async fn a_result_that_is_too_large_makes_a_dead_letter() {
         })
     })
     .await;
-    settled.assert_dead("the step \"larger\" has run and took effect", 1).await;
+    settled.assert_dead("the step \"larger\" ran and took effect", 1).await;
 }
 
 #[tokio::test(start_paused = true)]
