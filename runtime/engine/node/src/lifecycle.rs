@@ -292,6 +292,15 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     let started = clock.now();
     let drain_timeout = options.drain_timeout;
     let memory = options.memory_budget();
+    if let Some(configured_bytes) = options.memory_bytes
+        && configured_bytes > memory.n_bytes
+    {
+        warn!(
+            configured_bytes,
+            available_bytes = memory.n_bytes,
+            "node.memory exceeds the container's or machine's memory; using that as the budget"
+        );
+    }
     descriptors::fill_reserves();
     let threads = NodeThreads::start(options.cluster.is_some());
     let threads = threads.map_err(|error| system("starting the node's threads", &error))?;

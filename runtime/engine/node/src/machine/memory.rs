@@ -46,10 +46,14 @@ impl MemoryBudget {
     /// The smallest budget with full sizes. It also stands in where the memory is unknown, as on macOS.
     pub(crate) const FULL: Self = Self { n_bytes: FULL_SCALE_BYTES };
 
-    /// The configured budget, or else the memory of the container or the machine.
+    /// The configured budget, or the memory of the container or the machine if that is lower.
     pub(crate) fn new(configured_bytes: Option<usize>) -> Self {
-        let n_bytes =
-            configured_bytes.or_else(|| memory_bytes(|path| fs::read_to_string(path).ok()));
+        Self::lowest_of(configured_bytes, memory_bytes(|path| fs::read_to_string(path).ok()))
+    }
+
+    /// With a budget above the available memory, the kernel would kill the node before backpressure starts.
+    fn lowest_of(configured_bytes: Option<usize>, available_bytes: Option<usize>) -> Self {
+        let n_bytes = configured_bytes.into_iter().chain(available_bytes).min();
         n_bytes.map_or(Self::FULL, |n_bytes| Self { n_bytes })
     }
 
@@ -169,6 +173,17 @@ mod tests {
         assert_eq!(of_machine(16_384), [128, 512, 1_536]);
         assert_eq!(of_machine(999_999), [128, 512, 1_536]);
         assert_eq!(in_mib(StoreSizes::within(8_192 * MIB)), [128, 512, 7_680]);
+    }
+
+    #[test]
+    fn budget_never_exceeds_the_available_memory() {
+        let n_bytes =
+            |configured, available| MemoryBudget::lowest_of(configured, available).n_bytes;
+        assert_eq!(n_bytes(Some(4_096 * MIB), Some(512 * MIB)), 512 * MIB);
+        assert_eq!(n_bytes(Some(256 * MIB), Some(512 * MIB)), 256 * MIB);
+        assert_eq!(n_bytes(Some(256 * MIB), None), 256 * MIB);
+        assert_eq!(n_bytes(None, Some(512 * MIB)), 512 * MIB);
+        assert_eq!(n_bytes(None, None), FULL_SCALE_BYTES);
     }
 
     #[test]
