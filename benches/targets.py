@@ -48,6 +48,7 @@ TARGETS = {
         Target("delivery_p50_ms", 2000),
         Target("delivery_max_ms", 3000),
     ],
+    "a_rolling_update_waits_for_a_lagging_node": [Target("publish_max_ms", 2000)],
     "the_crash_of_a_follower_refuses_no_publish": [Target("publish_max_ms", 500)],
     "stopping_every_instance_does_not_disturb": [Target("publish_max_ms", 500)],
     "an_upgrade_with_a_rollback_loses_nothing": [

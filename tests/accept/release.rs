@@ -4,6 +4,7 @@
 
 mod keyed_state;
 mod lateness;
+mod rolling_update;
 
 use std::collections::BTreeSet;
 use std::fs;
