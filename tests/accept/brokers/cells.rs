@@ -157,7 +157,7 @@ fn a_list_of_keys_covers_all_cells_or_fails() {
     assert_eq!(one.list("state ls marks --this-cell").len(), broker.keys_of(1).len());
 }
 
-/// Cell 2 has a small disk, and its reader of `clicks` is down.
+/// Cell 2 has a small disk. While it is down, more clicks reach the broker than its quota of about 60 MiB allows.
 #[test]
 #[ignore = "broker"]
 fn a_full_topic_stops_its_publishers_in_all_cells_and_no_other_topic() {
@@ -165,19 +165,26 @@ fn a_full_topic_stops_its_publishers_in_all_cells_and_no_other_topic() {
     let disk = SmallDisk::with_mib(200);
     let mut cells = [Node::new(), Node::new()];
     cells[1].data = disk.join("data");
-    for (node, cell) in cells.iter_mut().zip(["1/2", "2/2"]) {
+    let start = |node: &mut Node, cell| {
         let mut command = broker.cell_command(node, "marks", cell);
         command.env("TIDINGS_CELL__TOPICS", "marks,clicks");
         node.start(command);
-    }
-    let [one, two] = &cells;
+    };
+    let [one, two] = &mut cells;
+    start(one, "1/2");
+    start(two, "2/2");
     one.wait_for_cells(2);
+    two.kill();
     let key = broker.keys_of(2).remove(0);
     let click = json!({ "type": "click.v1", "key": key, "data": noise(700_000) });
-    let refusal =
-        eventually(secs(240), || one.post_events("clicks", [&click]).err().ok_or("stored"));
-    assert_contains(&format!("{refusal:?}"), "disk quota in cell 2");
+    for _ in 0..105 {
+        one.post_events("clicks", [&click]).unwrap();
+    }
+    start(two, "2/2");
     one.status_shows(&["clicks has used up its disk quota in cell 2"]);
+    let refusal =
+        eventually(PATIENCE, || one.post_events("clicks", [&click]).err().ok_or("stored"));
+    assert_contains(&format!("{refusal:?}"), "disk quota in cell 2");
 
     publish(one, 0..3);
     assert_both_have(&broker, [one, two], 0..3);

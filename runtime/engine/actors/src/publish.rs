@@ -370,6 +370,14 @@ impl RawPublisher {
         self.inner.catalog.topics.check_capacity(topic, timing, Some(emission))
     }
 
+    /// As [`Self::check_capacity`], for events that another cell has already accepted, which may exceed the disk quota.
+    ///
+    /// # Errors
+    /// If the topic is far beyond its disk quota in this cell.
+    pub fn check_arrival(&self, topic: TopicId) -> Result<(), Refused> {
+        self.inner.catalog.topics.check_arrival(topic)
+    }
+
     /// Writes a new id for an event of this wall time into the buffer.
     pub fn new_id<'b>(&self, time_ms: u64, buffer: &'b mut [u8; ID_BYTES]) -> &'b str {
         let mut ids = self.inner.ids.lock();

@@ -145,6 +145,11 @@ impl TopicTable {
         }
     }
 
+    /// Checks that a topic takes events that another cell has already accepted.
+    pub fn check_arrival(&self, topic: TopicId) -> Result<(), Refused> {
+        self.limits.read().quotas.check_arrival(topic)
+    }
+
     /// Takes the newest limits. This is cheap if nothing has changed.
     pub fn set_limits(&self, full_schedules: &BTreeSet<TopicId>, quotas: &DiskQuotas) {
         let known = self.limits.read();

@@ -17,7 +17,6 @@ use tidings_log::Block;
 use tidings_store::{Page, Read};
 use tidings_types::cell::CellSettings;
 use tidings_types::effect::{CommandReply, Refused};
-use tidings_types::event::EventTiming;
 use tidings_types::id::TopicId;
 use tidings_types::layout::cell_command::CellCommand;
 use tidings_types::layout::command::Command;
@@ -159,7 +158,7 @@ impl Host for Leader {
             for section in command.attachments_mut() {
                 let records =
                     Records::parse(section.body.clone()).map_err(|_| Refused::Malformed)?;
-                self.0.publisher().check_capacity(records.topic, EventTiming::Immediate)?;
+                self.0.publisher().check_arrival(records.topic)?;
             }
             self.0.run(command).await.map_err(|error| match error {
                 CommandError::Refused(refused) => HostError::Refused(refused),
