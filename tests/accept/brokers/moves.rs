@@ -5,7 +5,7 @@ use std::ops::Range;
 use serde_json::{Value, json};
 
 use crate::brokers::any_cell::{errand, memo};
-use crate::brokers::cells::{assert_both_have, assert_has, keys, publish};
+use crate::brokers::cells::{assert_both_have, assert_has, keys, mark, publish};
 use crate::brokers::nats::{request, try_request};
 use crate::brokers::route::PATIENCE;
 use crate::brokers::server::{Broker, Kind};
@@ -80,6 +80,39 @@ pub(super) fn assert_cluster_splits_and_joins(kind: Kind) {
     assert_has(&one, &keys().collect::<Vec<_>>(), 0..100);
     assert_has(&two, &[], []);
     one.partitions_become(json!(ALL));
+}
+
+/// The old cell has no space to hand over the backlog. Later, the topic's publishers are still stopped in both cells,
+/// which must not stop the move that frees the space.
+#[test]
+#[ignore = "broker"]
+fn a_full_topic_moves_out_of_its_cell_once_its_backlog_is_handled() {
+    let broker = Broker::own(Kind::Nats, "");
+    let disk = SmallDisk::with_mib(200);
+    let mut one = Node::new();
+    one.data = disk.join("data");
+    one.start(broker.cell_command(&one, "marks", "1/1"));
+    let two = broker.start_cell("2/1");
+    one.wait_for_cells(2);
+    one.run("service pause marks");
+    let key = broker.keys_of(2).remove(0);
+    let padding = noise(700_000);
+    let is_stored = |number: &u64| {
+        let mut event = mark(&key, *number);
+        event["data"]["padding"] = json!(padding);
+        one.post_events("marks", [event]).is_ok()
+    };
+    let stored: Vec<_> = (0..300).take_while(is_stored).collect();
+    two.status_shows(&["marks has used up its disk quota in cell 1"]);
+
+    let refusal = one.command(&format!("{MOVE_HALF} --dry-run")).error();
+    assert_contains(&refusal, "MiB on the disk of cell 1");
+
+    one.run("service resume marks");
+    let moving = [key];
+    assert_has(&one, &moving, stored.clone());
+    one.run(MOVE_HALF);
+    assert_has(&two, &moving, stored);
 }
 
 #[test]

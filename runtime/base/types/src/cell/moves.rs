@@ -200,7 +200,8 @@ pub enum MoveRefused {
     )]
     UnsharedTopic { cell: u16, service: GroupName, topic: TopicName },
     #[error(
-        "the move needs {} MiB on the disk of cell {cell}, which has {} MiB to spare",
+        "the move needs {} MiB on the disk of cell {cell}, which has {} MiB to spare; add disk space, move \
+         fewer partitions, or wait until the services have caught up",
         .n_bytes.div_ceil(1 << 20), .spare_bytes >> 20
     )]
     NoDiskSpace { cell: u16, n_bytes: u64, spare_bytes: u64 },

@@ -19,6 +19,11 @@ use crate::state::requests::table::{Asker, Stage};
 
 /// How often the data of a move must fit on the disk of its receiver, which has it in the log and in the store.
 const DISK_FACTOR: u64 = 2;
+/// How often the backlog of a move must fit on the disk of its sender, which copies it to the log and to the store
+/// while the partitions are frozen. Rows that are not flushed yet also raise the disk's reserve.
+const BACKLOG_DISK_FACTOR: u64 = 4;
+/// The space that a move may need on the disk of its sender without a check. A full disk is a reason to move.
+const BACKLOG_BYTES_UNCHECKED: u64 = 4 << 20;
 
 /// Queries about partitions that move between cells.
 #[derive(Clone, Copy, Debug)]
@@ -209,6 +214,40 @@ impl<'a> MoveQueries<'a> {
                 let cell = self.state.cells().cell_number();
                 return Err(MoveRefused::OtherRetention { cell, topic: name.clone() });
             }
+        }
+        Ok(())
+    }
+
+    /// Checks that this cell, whose disk has these spare bytes, can hand over the unsettled events of a move. A move
+    /// cannot be aborted in that phase, so it must not run out of space there.
+    ///
+    /// # Errors
+    /// If the estimated backlog does not fit.
+    pub fn check_backlog(
+        self,
+        catalog: &Catalog,
+        load: &MoveLoad,
+        spare_bytes: u64,
+    ) -> Result<(), MoveRefused> {
+        let mut lags = BTreeMap::<TopicId, u64>::new();
+        for group in catalog.groups.keys().filter_map(|&id| self.state.group_by_id(id)) {
+            for subscription in group.subscriptions {
+                let lag = lags.entry(subscription.topic).or_default();
+                *lag = subscription.lag.max(*lag);
+            }
+        }
+        let mut backlog_bytes = 0;
+        for (id, lag) in lags {
+            let moving = catalog.topics.get(&id).and_then(|name| load.topics.get(name));
+            let (Some(moving), Some(topic)) = (moving, self.state.topic(id)) else { continue };
+            let n_events = topic.end.since(topic.start).max(1);
+            let bytes_per_event = moving.n_bytes.div_ceil(n_events);
+            backlog_bytes += bytes_per_event * lag.min(n_events);
+        }
+        let n_bytes = backlog_bytes.saturating_mul(BACKLOG_DISK_FACTOR);
+        if n_bytes > spare_bytes.max(BACKLOG_BYTES_UNCHECKED) {
+            let cell = self.state.cells().cell_number();
+            return Err(MoveRefused::NoDiskSpace { cell, n_bytes, spare_bytes });
         }
         Ok(())
     }
