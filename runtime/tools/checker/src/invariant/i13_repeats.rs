@@ -27,7 +27,9 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
             Some((_, HandlerOutcome::Again | HandlerOutcome::Dead))
         ));
         let is_lost = matches!(handling.end, Some((_, HandlerOutcome::Lost)));
-        bound = bound.saturating_add(u64::from(is_lost && handling.interruption.is_none()));
+        // The events of a worker that has ended are already counted as in flight.
+        let is_in_flight = matches!(handling.interruption, Some((_, Interruption::Gone)));
+        bound = bound.saturating_add(u64::from(is_lost && !is_in_flight));
         let Some(before) = facts.chain(handling.prev).next() else { continue };
         n_repeats += 1;
         last = handling.line;

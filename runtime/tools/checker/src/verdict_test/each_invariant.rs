@@ -443,6 +443,22 @@ fn i13_an_event_comes_again_for_nothing() {
     again(true, Some(invalidated)).breaks(&[I13]);
 }
 
+/// A removed instance learns only later that it has lost its event, and then gives it up.
+#[test]
+fn i13_a_handler_that_is_lost_after_its_removal_explains_one_repeat() {
+    let mut story = Story::begin(3);
+    story.acked(101, 7);
+    story.started(1, 0, 1);
+    story.seen.push(HistoryEvent::Removed { group: GROUP, node: 1 });
+    story.started(2, 0, 1);
+    story.ended(1, 0, HandlerOutcome::Lost);
+    story.ended(2, 0, HandlerOutcome::Done);
+    story.settled(0, 1, false);
+    story.finish();
+    story.breaks(&[]);
+    assert_eq!(story.verdict().stats.duplicates_bound, 1);
+}
+
 /// Node 2 has another state after the same entry.
 #[test]
 fn i14_replicas_differ() {
