@@ -6,6 +6,7 @@ benches/README.md has the method. The exit code is 3 if a target is missed.
 import argparse
 import asyncio
 import json
+import logging
 import os
 import subprocess
 import sys
@@ -154,6 +155,8 @@ def main() -> None:
     parser.add_argument("--ids", type=int, default=3_000_000)
     options = parser.parse_args()
     binary = options.binary.resolve()
+    # Each of the waiting jobs would log its retry.
+    logging.getLogger("tidings").setLevel(logging.ERROR)
     leave_network()
     with Processes() as processes:
         budget = f"{options.budget_mib}MiB"

@@ -335,6 +335,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
         reads_inline: false,
         payload_bytes: options.payload_bytes.unwrap_or_else(|| memory.payload_bytes()),
         tracked_events: memory.tracked_events(),
+        backup_file_bytes: memory.backup_file_bytes(),
         retention: options.retention,
         wipe_within: options.wipe_within,
         drain_timeout,

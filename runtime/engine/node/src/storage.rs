@@ -30,6 +30,7 @@ pub(crate) struct Storage {
     /// advances while another thread reads.
     pub(crate) reads_inline: bool,
     pub(crate) backups: RunningBackups,
+    pub(crate) backup_file_bytes: usize,
     errors: Mutex<WriteErrors>,
 }
 
@@ -73,6 +74,7 @@ impl Storage {
         replica: &Replica,
         core: Handle,
         reads_inline: bool,
+        backup_file_bytes: usize,
     ) -> Self {
         Self {
             disk,
@@ -81,6 +83,7 @@ impl Storage {
             core,
             reads_inline,
             backups: RunningBackups::default(),
+            backup_file_bytes,
             errors: Mutex::default(),
         }
     }

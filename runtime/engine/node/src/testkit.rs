@@ -27,7 +27,9 @@ use tidings_types::effect::CommandReply;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProcessId};
 use tidings_types::layout::command::Command;
 use tidings_types::limits::TRACKED_POOL_EVENTS;
-use tidings_types::limits::{DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, WIPE_WITHIN};
+use tidings_types::limits::{
+    ARCHIVE_FILE_BYTES, DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, WIPE_WITHIN,
+};
 use tidings_types::offset::LogIndex;
 use tidings_types::retention::Retention;
 use tidings_types::seam::{Clock, TurnTime};
@@ -173,6 +175,7 @@ impl TestCore {
             reads_inline: true,
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
             tracked_events: TRACKED_POOL_EVENTS,
+            backup_file_bytes: ARCHIVE_FILE_BYTES,
             retention,
             wipe_within: WIPE_WITHIN,
             drain_timeout: DRAIN_TIMEOUT,

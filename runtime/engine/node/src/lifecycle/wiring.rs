@@ -75,6 +75,8 @@ pub(crate) struct NodeSetup {
     pub(crate) payload_bytes: usize,
     /// The unsettled events that this node keeps track of while it leads.
     pub(crate) tracked_events: usize,
+    /// The size of the events that a backup gets in one file.
+    pub(crate) backup_file_bytes: usize,
     pub(crate) retention: Retention,
     pub(crate) wipe_within: Duration,
     pub(crate) drain_timeout: Duration,
@@ -103,7 +105,8 @@ pub(crate) async fn wire(
     let bridges = Bridges::among(&services);
     let new_role = move |builder: ProcessBuilder, actor: &ActorRef<ToNode>| {
         let OpenReplica { replica, outputs, writer, disk } = opened;
-        let storage = Storage::new(disk, &replica, core, setup.reads_inline);
+        let storage =
+            Storage::new(disk, &replica, core, setup.reads_inline, setup.backup_file_bytes);
         let payload_bytes = setup.payload_bytes;
         let tracked_events = setup.tracked_events;
         let parts = Arc::new(server_parts(id, &builder, actor, setup, storage, bridges));

@@ -7,8 +7,8 @@ use std::fs;
 use std::path::Path;
 
 use tidings_types::limits::{
-    PAYLOAD_BYTES_DEFAULT, STORE_BUFFER_BYTES_MAX, STORE_FLUSH_BYTES, STORE_MEMORY_BYTES_MIN,
-    TAIL_BYTES_MAX, TAIL_PINNED_BYTES_MAX, TRACKED_POOL_EVENTS,
+    ARCHIVE_FILE_BYTES, PAYLOAD_BYTES_DEFAULT, STORE_BUFFER_BYTES_MAX, STORE_FLUSH_BYTES,
+    STORE_MEMORY_BYTES_MIN, TAIL_BYTES_MAX, TAIL_PINNED_BYTES_MAX, TRACKED_POOL_EVENTS,
 };
 use tidings_types::memory_scale::{FULL_SCALE_BYTES, MEMORY_BUDGET_BYTES_MIN, MemoryScale};
 
@@ -74,6 +74,11 @@ impl MemoryBudget {
     /// The unsettled events that a leader keeps track of.
     pub(crate) fn tracked_events(self) -> usize {
         self.scale().apply(TRACKED_POOL_EVENTS)
+    }
+
+    /// The size of the events that a backup gets in one file. Encoding it takes several times as much memory.
+    pub(crate) fn backup_file_bytes(self) -> usize {
+        self.scale().apply(ARCHIVE_FILE_BYTES)
     }
 
     /// The memory for the store's write buffer and cache. A small store gets a larger fraction, up to three sixteenths.

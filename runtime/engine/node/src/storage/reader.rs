@@ -24,7 +24,7 @@ use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::{EVENT_FIXED_BYTES, Event};
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
-use tidings_types::limits::{ARCHIVE_FILE_BYTES, READ_CHUNK_BYTES};
+use tidings_types::limits::READ_CHUNK_BYTES;
 use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
 use tokio::time::sleep;
@@ -271,10 +271,11 @@ impl EventReader {
         self.storage.reader.has_stored_since(topic, since_ms)
     }
 
-    /// The first of these events as an archive file for a backup, with up to [`ARCHIVE_FILE_BYTES`].
+    /// The first of these events as an archive file for a backup. The memory budget limits its size.
     pub async fn export(&self, topic: TopicId, events: Range<Offset>) -> Result<Bytes, ReadError> {
         self.storage.backups.keep_alive(self.replica.clock.now());
-        let export = move |reader: &Reader| reader.export(topic, events, ARCHIVE_FILE_BYTES);
+        let bytes_max = self.storage.backup_file_bytes;
+        let export = move |reader: &Reader| reader.export(topic, events, bytes_max);
         Ok(self.read_from_disk(topic, export).await?.bytes().clone())
     }
 
