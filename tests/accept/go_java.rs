@@ -232,7 +232,8 @@ mod slow {
         let mut service = Process::start(command, log.clone());
         service.wait_until(secs(60), || !idempotency_keys().is_empty());
 
-        cluster.run("service restart payments");
+        // The leader learns of the instance's services from its next heartbeat.
+        cluster.wait_for_text("service restart payments", "restarts on");
         service.wait_until(secs(60), || text_of(&log).contains("handler interrupted"));
         service.wait_until(secs(60), || idempotency_keys().len() >= 2);
 

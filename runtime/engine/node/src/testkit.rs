@@ -26,9 +26,8 @@ use tidings_types::backoff::Backoff;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProcessId};
 use tidings_types::layout::command::Command;
-use tidings_types::limits::TRACKED_POOL_EVENTS;
 use tidings_types::limits::{
-    ARCHIVE_FILE_BYTES, DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, WIPE_WITHIN,
+    ARCHIVE_FILE_BYTES, DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS, WIPE_WITHIN,
 };
 use tidings_types::offset::LogIndex;
 use tidings_types::retention::Retention;

@@ -211,7 +211,8 @@ impl Services<'_> {
         let nodes: BTreeSet<_> =
             others.into_values().flatten().chain(self.control.restart_service(name)).collect();
         if nodes.is_empty() {
-            return Err(FindError::NotFound { what: format!("service {name}") });
+            let what = format!("a running instance of the service {name}");
+            return Err(FindError::NotFound { what });
         }
         let nodes = nodes.iter().map(ToString::to_string).collect();
         Ok(RestartInfo { service: name.to_string(), nodes })
