@@ -70,7 +70,8 @@ pub async fn plan(link: &CellLink, to: u16, choice: Choice) -> Result<MovePlan, 
         let selection =
             Selection { cell: link.cell, epochs: &offer.epochs, catalog: &offer.catalog };
         plan.load = survey::measure(link, selection).await?;
-        let (catalog, load) = (offer.catalog.clone(), plan.load.clone());
+        let catalog = offer.catalog.clone();
+        let load = plan.load.clone();
         let spare_bytes = link.host.spare_bytes();
         link.read(move |state| state.moves().check_backlog(&catalog, &load, spare_bytes)).await??;
         make_offer(link, to, offer, plan.load.clone()).await?;
