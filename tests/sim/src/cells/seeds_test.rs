@@ -28,6 +28,12 @@ fn fixed_seeds_exercise_every_feature() {
 }
 
 #[test]
+#[ignore = "takes seconds"]
+fn an_aborted_move_ends_although_the_broker_loses_the_last_message_of_its_backlog() {
+    assert_eq!(sweep(5_120_139..5_120_140, 1).failure, None);
+}
+
+#[test]
 fn a_seed_determines_its_run() {
     assert_eq!(sweep(12..16, 1).hash, sweep(12..16, 1).hash);
     assert!(trace(3) == trace(3));
