@@ -16,6 +16,12 @@ fn run_all(n_nodes: usize, seeds: std::ops::Range<u64>) -> Stats {
     stats
 }
 
+#[test]
+#[ignore = "takes seconds"]
+fn the_scan_continues_when_a_circuit_breaker_blocks_the_last_cached_key() {
+    run_all(5, 5_120_955..5_120_956);
+}
+
 /// Races that any change of timing can move to another seed. Only the longer searches reach them reliably.
 const RARE: [&str; 8] = [
     "dead_requests",

@@ -187,14 +187,15 @@ impl GroupDispatcher {
     fn serve_members(&mut self, turn: &mut TurnContext<'_>) {
         let may_deliver = !self.is_paused && !self.is_on_hold && !self.is_throttled;
         // Delivering makes room for new events, and new events give more to deliver.
+        self.scan_events(may_deliver, turn);
         loop {
-            let has_scanned = self.may_read() && self.scan_events(may_deliver, turn);
             self.resume_claims(self.may_read(), turn);
             self.scheduler.open_gates();
             self.give_poison_events_their_turn(may_deliver, turn);
             self.isolate(may_deliver, turn);
             let has_delivered = may_deliver && self.deliver(turn);
-            // A key that was found at a closed gate may have given up a place that another key needs.
+            // A key that was found at a closed gate may have given up memory or a place that another key needs.
+            let has_scanned = self.scan_events(may_deliver, turn);
             if !has_scanned && !has_delivered && !self.scheduler.open_gates() {
                 break;
             }
@@ -224,6 +225,9 @@ impl GroupDispatcher {
 
     /// Gives fetched events to the scheduler, as long as it wants them. Returns whether there were any.
     fn scan_events(&mut self, may_deliver: bool, turn: &mut TurnContext<'_>) -> bool {
+        if !self.may_read() {
+            return false;
+        }
         let mut n_scanned = 0;
         let own_topics = self.scheduler.types.own_topics();
         let seeks_due = own_topics.iter().any(|&topic| self.scan.has_unread_in(topic));
