@@ -40,7 +40,7 @@ pub(crate) enum Coverage {
 impl EntriesCopy {
     /// Reads the copy of a running node, blocking on the disk.
     pub(crate) fn of_open_log(reader: &Reader, range: Range<LogIndex>) -> Self {
-        let running_end = Some(reader.last_durable());
+        let end = reader.last_durable();
         // One corrupted entry fails the read of all entries around it.
         let read = reader
             .read_entries(range.start, COPY_BYTES_MAX)
@@ -53,13 +53,15 @@ impl EntriesCopy {
                 let next = entries.last().map_or(range.end, |last| last.index.next());
                 (entries, next, Coverage::Complete)
             }
+            // Corruption cannot hide entries that the log has never had.
+            Err(_) if range.start > end.index => (Vec::new(), range.end, Coverage::Complete),
             Err(_) => (Vec::new(), range.start.next(), Coverage::Corrupted),
         };
         if entries.is_empty() {
             entries = reader.read_kept(&(range.start..next.min(range.end)), COPY_BYTES_MAX);
             next = entries.last().map_or(next, |last| last.index.next());
         }
-        Self { entries, next, coverage, running_end, is_learner: false }
+        Self { entries, next, coverage, running_end: Some(end), is_learner: false }
     }
 
     /// Reads the copy of a node that waits for a repair itself, blocking on the disk.

@@ -379,6 +379,31 @@ fn entries_that_no_peer_has_ever_had_are_cut_only_after_all_peers_have_replied()
     assert!(opened.log.tail_cut().is_some_and(|cut| cut.is_pending && cut.needs_peer));
 }
 
+/// The peer needs this node for the repair of its own corruption, so neither could recover if this node waited.
+#[test]
+fn log_is_cut_although_a_peer_that_is_up_to_date_is_corrupted_elsewhere() {
+    let entries = chain([1; 8]);
+    let disk = MemoryDisk::new();
+    append(&disk, 0, &entries, 4);
+    flip(&disk, &place_of(&disk, 7, 1));
+    let peer_disk = disk_with(1, &chain([1, 1, 1, 1, 2]));
+    let mut peer = Node::start(&peer_disk, 1, false);
+    flip(&peer_disk, &place_of(&peer_disk, 3, 1));
+
+    let mut node = Node::start(&disk, 0, false);
+    let tick = || StartInput::Tick { peers: vec![node_id(1)] };
+    let message = |from, outputs: Vec<Output>| {
+        let [Output::Send { bytes, .. }] = outputs.as_slice() else { panic!("{outputs:?}") };
+        StartInput::Message { from: node_id(from), bytes: bytes.clone() }
+    };
+    let request = message(0, node.turn(Duration::ZERO, tick()));
+    let reply = message(1, peer.turn(Duration::ZERO, request));
+    node.turn(Duration::ZERO, reply);
+    node.turn(Duration::from_millis(100), tick());
+
+    assert_eq!(Node::start(&disk, 0, false).running().1, &entries[..6]);
+}
+
 #[test]
 fn entry_without_a_good_copy_keeps_all_nodes_waiting() {
     let disks = equal_disks();
