@@ -13,9 +13,9 @@ use tidings_types::effect::Refused;
 use tidings_types::layout::cell_command::{CellCommand, Received};
 use tidings_types::ownership::Role;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::broker::{BrokerFailure, ChannelReader};
+use crate::broker::{BrokerFailure, ChannelReader, StoredMessage};
 use crate::full_topics::FullTopics;
 use crate::host::HostError;
 use crate::link::{CellLink, RETRY_PAUSE};
@@ -31,6 +31,8 @@ const ARRIVED_BYTES_MAX: usize = 4 << 20;
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(2);
 /// The pause before a reader is opened again.
 const REOPEN_PAUSE: Duration = Duration::from_millis(200);
+/// How long a reader waits for the rest of a backlog before it asks whether the broker still has it.
+const BACKLOG_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The most confirmations of notes that wait for the next record.
 const CONFIRMATIONS_MAX: usize = 2_048;
 
@@ -154,28 +156,44 @@ pub(crate) async fn run(link: &CellLink, part: Part, outputs: Outputs) {
 
 /// Reads a channel from an offset on, and opens it again after each failure.
 pub(crate) fn follow(link: &CellLink, channel: Channel, from: u64) -> BoxStream<'_, Reading> {
-    struct Follower {
-        next: u64,
-        reader: Option<Box<dyn ChannelReader>>,
-        assembler: Assembler,
-        has_failed: bool,
-    }
+    let follower = Follower {
+        link,
+        channel,
+        next: from,
+        backlog_end: 0,
+        reader: None,
+        assembler: Assembler::new(link.cell),
+        has_failed: false,
+    };
+    Box::pin(stream::unfold(follower, move |mut follower| async move {
+        let reading = follower.read().await.unwrap_or_else(|failure| {
+            follower.reader = None;
+            follower.has_failed = true;
+            Reading::Failed { channel, failure }
+        });
+        Some((reading, follower))
+    }))
+}
 
-    let step = async move |follower: &mut Follower| -> Result<Reading, BrokerFailure> {
-        let Some(reader) = &mut follower.reader else {
-            if follower.has_failed {
-                sleep(REOPEN_PAUSE).await;
-            }
-            let extent = link.broker.extent(channel).await?;
-            follower.next = follower.next.max(extent.oldest).min(extent.end);
-            follower.reader = Some(link.broker.open(channel, follower.next).await?);
-            let backlog_end = (follower.next < extent.end).then_some(extent.end);
-            return Ok(Reading::Opened { channel, backlog_end });
-        };
-        let stored = reader.next().await?;
-        follower.next = stored.offset + 1;
+struct Follower<'a> {
+    link: &'a CellLink,
+    channel: Channel,
+    /// The offset of the next message.
+    next: u64,
+    /// The end of the channel when it was last opened.
+    backlog_end: u64,
+    reader: Option<Box<dyn ChannelReader>>,
+    assembler: Assembler,
+    has_failed: bool,
+}
+
+impl Follower<'_> {
+    async fn read(&mut self) -> Result<Reading, BrokerFailure> {
+        let Self { link, channel, .. } = *self;
+        let Some(stored) = self.next_message().await? else { return self.open().await };
+        self.next = stored.offset + 1;
         let n_bytes = stored.bytes.len();
-        let envelope = follower.assembler.push(stored.bytes).unwrap_or_else(|bad| {
+        let envelope = self.assembler.push(stored.bytes).unwrap_or_else(|bad| {
             let sentence =
                 format!("The channel of {channel} contains a message that was skipped: {bad}.");
             link.report(|status| status.bad_message = Some(sentence));
@@ -189,21 +207,38 @@ pub(crate) fn follow(link: &CellLink, channel: Channel, from: u64) -> BoxStream<
             envelope,
         };
         Ok(Reading::Arrived { arrival, n_pending: stored.n_pending })
-    };
-    let follower = Follower {
-        next: from,
-        reader: None,
-        assembler: Assembler::new(link.cell),
-        has_failed: false,
-    };
-    Box::pin(stream::unfold(follower, move |mut follower| async move {
-        let reading = step(&mut follower).await.unwrap_or_else(|failure| {
-            follower.reader = None;
-            follower.has_failed = true;
-            Reading::Failed { channel, failure }
-        });
-        Some((reading, follower))
-    }))
+    }
+
+    /// Returns `None` if the channel must be opened: it has no reader, or the broker has lost the end of the backlog.
+    /// Otherwise a quiet channel would never catch up.
+    async fn next_message(&mut self) -> Result<Option<StoredMessage>, BrokerFailure> {
+        let Some(reader) = &mut self.reader else { return Ok(None) };
+        if self.next >= self.backlog_end {
+            return reader.next().await.map(Some);
+        }
+        loop {
+            if let Ok(stored) = timeout(BACKLOG_CHECK_INTERVAL, reader.next()).await {
+                return stored.map(Some);
+            }
+            if self.link.broker.extent(self.channel).await?.end < self.backlog_end {
+                return Ok(None);
+            }
+        }
+    }
+
+    async fn open(&mut self) -> Result<Reading, BrokerFailure> {
+        let Self { link, channel, .. } = *self;
+        self.reader = None;
+        if self.has_failed {
+            sleep(REOPEN_PAUSE).await;
+        }
+        let extent = link.broker.extent(channel).await?;
+        self.next = self.next.max(extent.oldest).min(extent.end);
+        self.backlog_end = extent.end;
+        self.reader = Some(link.broker.open(channel, self.next).await?);
+        let backlog_end = (self.next < extent.end).then_some(extent.end);
+        Ok(Reading::Opened { channel, backlog_end })
+    }
 }
 
 impl Receiving<'_> {

@@ -16,7 +16,7 @@ use tidings_types::layout::transfer::{
     ImportStep, MoveCommand, MovedEvents, Record, RowChanges, batches,
 };
 use tidings_types::store::{KeyRange, MoveTable, StoreWrite, Table, successor};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tracing::info;
 
 use crate::link::{CellLink, LinkError, RETRY_PAUSE};
@@ -94,23 +94,9 @@ pub(crate) async fn run(link: &CellLink) {
 async fn read_channel(link: &CellLink) {
     let channel = Channel::Moves(link.cell.number);
     let stored = || link.read(move |state| state.cells().link().cursor(channel).next);
-    let mut next_offset = link.persist(Part::Import, stored).await;
-    let mut readings = follow(link, channel, next_offset);
+    let mut readings = follow(link, channel, link.persist(Part::Import, stored).await);
     let mut backlog_end = None;
-    loop {
-        let reading = if backlog_end.is_none() {
-            readings.next().await
-        } else if let Ok(reading) = timeout(INQUIRY_INTERVAL, readings.next()).await {
-            reading
-        } else {
-            // The broker may have lost the end of the backlog, and this channel may get no further message.
-            if link.broker.extent(channel).await.is_ok_and(|extent| extent.end <= next_offset) {
-                backlog_end = None;
-                link.has_read_moves.send_replace(true);
-            }
-            continue;
-        };
-        let Some(reading) = reading else { return };
+    while let Some(reading) = readings.next().await {
         match reading {
             Reading::Opened { backlog_end: end, .. } => {
                 link.set_failure(Part::Import, None);
@@ -121,7 +107,7 @@ async fn read_channel(link: &CellLink) {
                 continue;
             }
             Reading::Arrived { arrival, .. } => {
-                next_offset = arrival.offset + 1;
+                let next_offset = arrival.offset + 1;
                 if let Some(Envelope { from, message: Message::Move { id, body } }) =
                     arrival.envelope
                 {
