@@ -97,12 +97,15 @@ fn a_full_topic_moves_out_of_its_cell_once_its_backlog_is_handled() {
     one.run("service pause marks");
     let key = broker.keys_of(2).remove(0);
     let padding = noise(700_000);
-    let is_stored = |number: &u64| {
-        let mut event = mark(&key, *number);
+    let mut stored = Vec::new();
+    for number in 0..300 {
+        let mut event = mark(&key, number);
         event["data"]["padding"] = json!(padding);
-        one.post_events("marks", [event]).is_ok()
-    };
-    let stored: Vec<_> = (0..300).take_while(is_stored).collect();
+        if one.post_events("marks", [event]).is_err() {
+            break;
+        }
+        stored.push(number);
+    }
     two.status_shows(&["marks has used up its disk quota in cell 1"]);
 
     let refusal = one.command(&format!("{MOVE_HALF} --dry-run")).error();

@@ -200,11 +200,17 @@ pub enum MoveRefused {
     )]
     UnsharedTopic { cell: u16, service: GroupName, topic: TopicName },
     #[error(
-        "the move needs {} MiB on the disk of cell {cell}, which has {} MiB to spare; add disk space, move \
-         fewer partitions, or wait until the services have caught up",
+        "the move needs {} MiB on the disk of cell {cell}, which has {} MiB to spare; add disk space, or move \
+         fewer partitions",
         .n_bytes.div_ceil(1 << 20), .spare_bytes >> 20
     )]
     NoDiskSpace { cell: u16, n_bytes: u64, spare_bytes: u64 },
+    #[error(
+        "handing over the unhandled events needs up to {} MiB on the disk of cell {cell}, which has {} MiB to spare; \
+         wait until the services have caught up, add disk space, or move fewer partitions",
+        .n_bytes.div_ceil(1 << 20), .spare_bytes >> 20
+    )]
+    BacklogTooLarge { cell: u16, n_bytes: u64, spare_bytes: u64 },
     #[error(
         "{n_bytes} bytes of state of the service {service} would move, but its limit in cell {cell} leaves room for \
          {capacity_bytes} bytes"

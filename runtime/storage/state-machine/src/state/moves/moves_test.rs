@@ -787,3 +787,25 @@ fn a_mirror_takes_no_answer_twice_and_none_that_a_later_erasure_covers() {
         !new.state.cells().is_mirroring(TOPIC) && new.state.cells().is_mirror_incomplete(TOPIC)
     );
 }
+
+#[test]
+fn the_whole_lag_of_a_topic_may_be_in_the_partitions_that_move() {
+    let mut cell = TestCell::new(1);
+    for number in 0..8 {
+        cell.publish(&event(if number < 6 { STAYING } else { MOVING }, &number.to_string()));
+    }
+    for offset in 0..6 {
+        cell.ack(offset);
+    }
+    let moves = cell.state.moves();
+    let catalog = moves.offer_of(2, &[0].into()).unwrap().catalog;
+    let moving = TopicLoad { n_events: 2, n_bytes: 10 << 20, ..TopicLoad::default() };
+    let topics = [(TopicName::new("topic").unwrap(), moving)].into();
+    let load = MoveLoad { topics, ..MoveLoad::default() };
+
+    assert_eq!(moves.check_backlog(&catalog, &load, 40 << 20), Ok(()));
+    assert_eq!(
+        moves.check_backlog(&catalog, &load, 39 << 20),
+        Err(MoveRefused::BacklogTooLarge { cell: 1, n_bytes: 40 << 20, spare_bytes: 39 << 20 })
+    );
+}

@@ -17,9 +17,9 @@ use crate::state::StateMachine;
 use crate::state::moves::table::{IncomingPhase, Moves, OutgoingPhase};
 use crate::state::requests::table::{Asker, Stage};
 
-/// How often the data of a move must fit on the disk of its receiver, which has it in the log and in the store.
+/// How many times the data of a move must fit on the disk of its receiver, which has it in the log and in the store.
 const DISK_FACTOR: u64 = 2;
-/// How often the backlog of a move must fit on the disk of its sender, which copies it to the log and to the store
+/// How many times the backlog of a move must fit on the disk of its sender, which copies it to the log and to the store
 /// while the partitions are frozen. Rows that are not flushed yet also raise the disk's reserve.
 const BACKLOG_DISK_FACTOR: u64 = 4;
 /// The space that a move may need on the disk of its sender without a check. A full disk is a reason to move.
@@ -239,15 +239,15 @@ impl<'a> MoveQueries<'a> {
         let mut backlog_bytes = 0;
         for (id, lag) in lags {
             let moving = catalog.topics.get(&id).and_then(|name| load.topics.get(name));
-            let (Some(moving), Some(topic)) = (moving, self.state.topic(id)) else { continue };
-            let n_events = topic.end.since(topic.start).max(1);
-            let bytes_per_event = moving.n_bytes.div_ceil(n_events);
-            backlog_bytes += bytes_per_event * lag.min(n_events);
+            let Some(moving) = moving else { continue };
+            // The whole lag may be in the partitions that move.
+            let bytes_per_event = moving.n_bytes.div_ceil(moving.n_events.max(1));
+            backlog_bytes += bytes_per_event * lag.min(moving.n_events);
         }
         let n_bytes = backlog_bytes.saturating_mul(BACKLOG_DISK_FACTOR);
         if n_bytes > spare_bytes.max(BACKLOG_BYTES_UNCHECKED) {
             let cell = self.state.cells().cell_number();
-            return Err(MoveRefused::NoDiskSpace { cell, n_bytes, spare_bytes });
+            return Err(MoveRefused::BacklogTooLarge { cell, n_bytes, spare_bytes });
         }
         Ok(())
     }
