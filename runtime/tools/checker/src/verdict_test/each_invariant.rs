@@ -459,6 +459,25 @@ fn i13_a_handler_that_is_lost_after_its_removal_explains_one_repeat() {
     assert_eq!(story.verdict().stats.duplicates_bound, 1);
 }
 
+/// The crash explains the repeat, so only the total can show that the node had no event in flight.
+#[test]
+fn i13_more_events_come_again_than_were_in_flight() {
+    let crash = |in_flight| {
+        let mut story = Story::begin(3);
+        story.acked(101, 7);
+        story.started(1, 0, 1);
+        story.seen.push(HistoryEvent::Down { node: 1, in_flight });
+        story.started(2, 0, 2);
+        story.ended(2, 0, HandlerOutcome::Done);
+        story.seen.push(HistoryEvent::Up { node: 1 });
+        story.settled(0, 1, false);
+        story.finish();
+        story
+    };
+    crash(1).breaks(&[]);
+    crash(0).breaks(&[I13]);
+}
+
 /// Node 2 has another state after the same entry.
 #[test]
 fn i14_replicas_differ() {
