@@ -298,7 +298,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
         warn!(
             configured_bytes,
             available_bytes = memory.n_bytes,
-            "node.memory exceeds the container's or machine's memory; using that as the budget"
+            "node.memory is larger than the available memory, so the budget is limited to what is available"
         );
     }
     descriptors::fill_reserves();

@@ -24,6 +24,9 @@ pub enum FindError {
         /// Kind and name of the missing object, such as `group mail`.
         what: String,
     },
+    /// No process that can be reached runs the service.
+    #[error("the service {service} has no running instance")]
+    NotRunning { service: String },
     /// The search ran out of time, so it may exist.
     #[error("the search for {what} is incomplete: it read only part of the log within {limit:?}")]
     Incomplete { what: String, limit: Duration },
@@ -63,7 +66,7 @@ impl FindError {
     /// Whether and how the caller may retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
-            Self::NotFound { .. } => RetryClass::AfterRefresh,
+            Self::NotFound { .. } | Self::NotRunning { .. } => RetryClass::AfterRefresh,
             Self::Ambiguous { .. } | Self::OtherHistory { .. } | Self::Forbidden { .. } => {
                 RetryClass::Never
             }

@@ -211,8 +211,7 @@ impl Services<'_> {
         let nodes: BTreeSet<_> =
             others.into_values().flatten().chain(self.control.restart_service(name)).collect();
         if nodes.is_empty() {
-            let what = format!("a running instance of the service {name}");
-            return Err(FindError::NotFound { what });
+            return Err(FindError::NotRunning { service: name.to_string() });
         }
         let nodes = nodes.iter().map(ToString::to_string).collect();
         Ok(RestartInfo { service: name.to_string(), nodes })

@@ -356,7 +356,9 @@ impl From<&GiveUpError> for Problem {
 impl From<&FindError> for Problem {
     fn from(error: &FindError) -> Self {
         match error {
-            FindError::NotFound { .. } => Self::new(error_codes::NOT_FOUND, error.to_string()),
+            FindError::NotFound { .. } | FindError::NotRunning { .. } => {
+                Self::new(error_codes::NOT_FOUND, error.to_string())
+            }
             FindError::Ambiguous { .. } => Self::new(error_codes::AMBIGUOUS_ID, error.to_string()),
             &FindError::OtherHistory { start, .. } => Self(
                 ErrorResponse::new(error_codes::OTHER_HISTORY, error.to_string()).with_start(start),
