@@ -175,7 +175,7 @@ async def run(operator: Operator, n_nodes: int) -> bool:
     others = [Nodes(await operator.ports(cell, "node")) for cell in range(2, N_CELLS + 1)]
     verdict = await judge(workload.history, [nodes, *others], Connection(route_ports))
     check_charges(verdict, workload.history, operator.calls_of_bank.read_text().splitlines())
-    counts = [len(await cell.states("orders")) for cell in [nodes, *others]]
+    counts = [len(await cell.states("orders", this_cell=True)) for cell in [nodes, *others]]
     print(
         f"{len(workload.history.checkouts):,} checkouts, whose orders the cells divide as {counts}"
     )

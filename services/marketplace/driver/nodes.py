@@ -25,9 +25,11 @@ class Nodes(Connection):
         """The events of all topics."""
         return sum(topic["end"] for topic in await self.get("/v1/topics"))
 
-    async def states(self, service: str) -> dict[str, Any]:
-        """The state of each key."""
+    async def states(self, service: str, *, this_cell: bool) -> dict[str, Any]:
+        """The state of each key, in this cell or in all cells."""
         path = f"/v1/services/{service}/state/keys?limit=1000"
+        if this_cell:
+            path += "&this_cell=true"
         page = await self.get(path)
         rows = page["keys"]
         while page["cursor"]:
