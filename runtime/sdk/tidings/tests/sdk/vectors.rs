@@ -1,4 +1,5 @@
 //! The rules that every library computes locally, checked against the vectors that all languages share.
+#![expect(clippy::indexing_slicing, clippy::unwrap_used, reason = "a test's helper may panic")]
 
 use serde_json::{Value, json};
 use tidings_types::key::{join_key, split_key};
