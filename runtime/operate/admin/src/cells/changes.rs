@@ -79,7 +79,7 @@ impl<'a> Subject<'a> {
 pub(super) type Changed = Option<u32>;
 
 impl Cells<'_> {
-    /// [Pauses](Self::pause) or [resumes](Self::resume) a group in the cells that have it.
+    /// [Pauses](crate::Groups::pause) or [resumes](crate::Groups::resume) a group in the cells that have it.
     ///
     /// # Errors
     /// If this cell lacks the group, or a cell has not made the change.
@@ -95,8 +95,8 @@ impl Cells<'_> {
         Ok(ServiceInfo { cells: self.with_own_cell(others), ..info })
     }
 
-    /// [Moves](Self::seek_with) a group in the cells where it reads the topic. An offset belongs to its cell, so a seek
-    /// to an offset covers no other cell.
+    /// [Moves](crate::Seeks::seek_with) a group in the cells where it reads the topic. An offset belongs to its
+    /// cell, so a seek to an offset covers no other cell.
     ///
     /// Cancel safe: once this cell begins to move the group, all cells are asked to.
     ///
@@ -135,7 +135,7 @@ impl Cells<'_> {
             .await
     }
 
-    /// [Registers](Self::register_schema) a schema, and returns the cells that have it now.
+    /// [Registers](crate::Schemas::register) a schema, and returns the cells that have it now.
     ///
     /// # Errors
     /// If a cell has not made the change.
@@ -151,7 +151,7 @@ impl Cells<'_> {
         Ok(self.with_own_cell(self.change_other_cells(scope, change).await?))
     }
 
-    /// [Removes](Self::remove_schemas) schemas in the cells that have their topic.
+    /// [Removes](crate::Schemas::remove) schemas in the cells that have their topic.
     ///
     /// # Errors
     /// If this cell lacks the topic, or a cell has not made the change.

@@ -298,7 +298,7 @@ impl<'a> AskQueries<'a> {
         (self.state.asks.n_open.of(&group) + self.state.asks.pages.n_asks.of(&group)) as u64
     }
 
-    /// The part of a group's [`StateTotals::n_bytes`] that the rows of its asks have.
+    /// The part of a group's [state size](crate::StateTotals::n_bytes) that its ask rows use.
     pub fn n_bytes(self, group: GroupId) -> u64 {
         let table = &self.state.asks;
         let open_bytes = table.stored_bytes.of(&group) + table.pages.stored_bytes.of(&group);
