@@ -107,8 +107,11 @@ async def test_the_first_failed_subscription_degrades_the_instance(
         # An earlier rejection must not make a later outage fail the probe.
         for status, readiness in [(403, 503), (503, 200)]:
             leases.faults["lease"] = problem(status)
+            leases.node.calls.clear()
             await leases.node.sockets[-1].close()
-            await prober.until("/metrics", "\ntidings_instance_has_leader 0")
+            # The second request shows that the instance has read the response to the first.
+            await until(lambda: sum(it.path.endswith("/lease") for it in leases.node.calls) >= 2)
+            assert "\ntidings_instance_has_leader 0" in prober.get("/metrics")[1]
             assert prober.get("/readyz")[0] == readiness
             leases.faults.clear()
             await prober.until("/metrics", "\ntidings_instance_has_leader 1")
