@@ -156,7 +156,7 @@ pub(crate) async fn run(link: &CellLink, part: Part, outputs: Outputs) {
 
 /// Reads a channel from an offset on, and opens it again after each failure.
 pub(crate) fn follow(link: &CellLink, channel: Channel, from: u64) -> BoxStream<'_, Reading> {
-    let follower = Follower {
+    let followed = FollowedChannel {
         link,
         channel,
         next: from,
@@ -165,17 +165,18 @@ pub(crate) fn follow(link: &CellLink, channel: Channel, from: u64) -> BoxStream<
         assembler: Assembler::new(link.cell),
         has_failed: false,
     };
-    Box::pin(stream::unfold(follower, move |mut follower| async move {
-        let reading = follower.read().await.unwrap_or_else(|failure| {
-            follower.reader = None;
-            follower.has_failed = true;
+    Box::pin(stream::unfold(followed, move |mut followed| async move {
+        let reading = followed.read().await.unwrap_or_else(|failure| {
+            followed.reader = None;
+            followed.has_failed = true;
             Reading::Failed { channel, failure }
         });
-        Some((reading, follower))
+        Some((reading, followed))
     }))
 }
 
-struct Follower<'a> {
+/// A position in a channel, and the reader that is open there.
+struct FollowedChannel<'a> {
     link: &'a CellLink,
     channel: Channel,
     /// The offset of the next message.
@@ -187,7 +188,7 @@ struct Follower<'a> {
     has_failed: bool,
 }
 
-impl Follower<'_> {
+impl FollowedChannel<'_> {
     async fn read(&mut self) -> Result<Reading, BrokerFailure> {
         let Self { link, channel, .. } = *self;
         let Some(stored) = self.next_message().await? else { return self.open().await };
@@ -210,7 +211,7 @@ impl Follower<'_> {
     }
 
     /// Returns `None` if the channel must be opened: it has no reader, or the broker has lost the end of the backlog.
-    /// Otherwise a quiet channel would never catch up.
+    /// Waiting for those lost messages would keep the channel behind until somebody sends a new one.
     async fn next_message(&mut self) -> Result<Option<StoredMessage>, BrokerFailure> {
         let Some(reader) = &mut self.reader else { return Ok(None) };
         if self.next >= self.backlog_end {
