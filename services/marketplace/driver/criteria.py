@@ -76,6 +76,7 @@ async def judge(history: History, cells: Sequence[Nodes], routes: Connection) ->
     audit = _Audit(history, {service: {} for service in STATEFUL})
     for service in STATEFUL:
         for nodes in cells:
+            # Older binaries, which the driver also measures, reject the parameter.
             audit.add_states(service, await nodes.states(service, this_cell=len(cells) > 1))
     for order, checkout in history.checkouts.items():
         audit.check_order(order, checkout)
