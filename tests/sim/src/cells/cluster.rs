@@ -365,7 +365,10 @@ impl Cluster {
                 Answer::Unavailable if ledger.lost_tickets.contains(id) => {
                     env.stats.lost_answers += 1
                 }
-                Answer::Unavailable if ledger.may_lose_answer(id, request.key(), env) => {
+                // A ticket that was open in the backup expires if only the lost cell had its answer.
+                Answer::Unavailable | Answer::Expired
+                    if ledger.may_lose_answer(id, request.key(), env) =>
+                {
                     env.stats.lost_answers += 1
                 }
                 other => env.violate("I57", format!("the request {id} has got {other:?}")),

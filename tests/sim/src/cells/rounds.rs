@@ -67,5 +67,8 @@ async fn wait_for_end(sim: &Sim) -> Result<(), RunFailure> {
             return verdict;
         }
         had_ended = verdict.is_ok();
+        if let Err(RunFailure { witness, .. }) = verdict {
+            sim.world().env.note(|| format!("the round has not ended: {witness}"));
+        }
     }
 }

@@ -34,6 +34,13 @@ fn an_aborted_move_ends_although_the_broker_loses_the_last_message_of_its_backlo
 }
 
 #[test]
+#[ignore = "takes seconds"]
+fn a_ticket_may_expire_if_its_partition_has_moved_since_the_backup_of_a_restored_cell() {
+    let summary = sweep(7_979_236_221..7_979_236_222, 1);
+    assert_eq!(summary.failure, None);
+}
+
+#[test]
 fn a_seed_determines_its_run() {
     assert_eq!(sweep(12..16, 1).hash, sweep(12..16, 1).hash);
     assert!(trace(3) == trace(3));
