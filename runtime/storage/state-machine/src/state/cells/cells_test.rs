@@ -324,3 +324,20 @@ fn events_are_direct_again_when_the_last_forwarded_one_has_come_back() {
     assert_eq!(reply, Ok(CommandReply::Appended { n_duplicates: 0 }), "it is no repeat of itself");
     assert!(is_direct(&state));
 }
+
+/// A duplicate is not stored, so the sender has no reason to send another pack.
+#[test]
+fn a_duplicate_does_not_keep_a_partition_indirect() {
+    let mut state = restored(&running(1), 7);
+    run(&mut state, CellCommand::Confirm { released: [].into(), ends: [].into() }).unwrap();
+    run(&mut state, CellCommand::Recovered(RecoveryReport::default())).unwrap();
+    apply(&mut state, SectionKind::Records, &request(false));
+    let sent_through = state.cells().link().restore_epochs.end_of(state.applied());
+    apply(&mut state, SectionKind::Records, &request(false));
+    assert_eq!(state.topics().end(TOPIC), Offset::new(1));
+
+    let mut back = received(1, 1);
+    back.cursors.get_mut(&PARTITION).unwrap().marks.insert(1, sent_through);
+    run(&mut state, CellCommand::Receive(back)).unwrap();
+    assert!(is_direct(&state));
+}

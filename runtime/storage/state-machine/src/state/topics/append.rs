@@ -88,7 +88,6 @@ pub(crate) fn append_records(
 ) -> (OffsetRange, Vec<Duplicate>) {
     let first = state.topics.end(records.topic);
     let duplicates = admit_ids(state, records, emitter, first);
-    note_indirect(state, records);
     (assign_offsets(state, at, records, &duplicates, effects), duplicates)
 }
 
@@ -124,6 +123,7 @@ pub(crate) fn assign_offsets(
         let offset_range = OffsetRange { first: first.plus(all.n_events.into()), n_events, topic };
         all.n_events += n_events;
         uncompressed_bytes += records.n_bytes();
+        note_indirect(state, &records);
         if records.has_requests() {
             requests::open_requests(state, &records, offset_range.first, effects);
         }
@@ -214,8 +214,8 @@ pub(crate) fn check_records(records: &Records) -> Result<(), Refused> {
     if can_be { Ok(()) } else { Err(Refused::Malformed) }
 }
 
-/// Notes the events of a section that this cell has to get back from the broker before later events can be direct.
-pub(crate) fn note_indirect(state: &mut StateMachine, records: &Records) {
+/// Notes the stored events that this cell has to get back from the broker before later events can be direct.
+fn note_indirect(state: &mut StateMachine, records: &Records) {
     if state.link.indirect.is_empty() {
         return;
     }
