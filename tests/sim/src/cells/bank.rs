@@ -264,6 +264,7 @@ impl Attempt<'_> {
             ticket_of(self.event, self.position, BANK, cell).expect("it is a request");
         let ticket = Ticket { deadline_ms: Some(asked_ms + OPEN_MS), ..ticket };
         self.env.stats.tickets += 1;
+        self.ledger.approvers.insert(change.id.clone(), account_key(to).into_bytes());
         change.emitted.push(self.reply(&Reply::Later { ticket, groups: Vec::new() }));
         let approval = Order::Approval { ticket: ticket.to_string(), request: change.id.clone() };
         change.emitted.push(self.emit(&change.id, "k", to, &approval, None));

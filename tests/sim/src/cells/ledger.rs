@@ -34,7 +34,9 @@ pub(super) struct Ledger {
     /// For each partition that moved to or from a restored cell after its backup, the events published before that
     /// restore. The cell may have had the only copy of their answers or return addresses.
     pub(super) crossed: BTreeMap<u16, BTreeSet<String>>,
-    /// The asks that lost an answer in this way, with the asking key.
+    /// For each request that got a ticket, the key whose handler answers that ticket.
+    pub(super) approvers: BTreeMap<String, Vec<u8>>,
+    /// The asks that lost an answer in such a restore, with the asking key.
     pub(super) unanswered_asks: BTreeMap<String, Vec<u8>>,
     n_sendings: u64,
 }
@@ -71,8 +73,11 @@ impl Ledger {
     /// Whether a restore excuses a missing answer to this request or ask, which goes to or comes from `key`.
     pub(super) fn may_lose_answer(&self, id: &str, key: &[u8], env: &Env) -> bool {
         let published = id.strip_suffix(".a").unwrap_or(id);
-        let partition = env.plan.cell(1).partition_of(key);
-        self.crossed.get(&partition).is_some_and(|ids| ids.contains(published))
+        let has_crossed = |key: &[u8]| {
+            let partition = env.plan.cell(1).partition_of(key);
+            self.crossed.get(&partition).is_some_and(|ids| ids.contains(published))
+        };
+        has_crossed(key) || self.approvers.get(id).is_some_and(|key| has_crossed(key))
     }
 
     /// Records the events that a restore from `backup` takes out of the `lost` log.

@@ -36,8 +36,10 @@ fn an_aborted_move_ends_although_the_broker_loses_the_last_message_of_its_backlo
 #[test]
 #[ignore = "takes seconds"]
 fn a_ticket_may_expire_if_its_partition_has_moved_since_the_backup_of_a_restored_cell() {
-    let summary = sweep(7_979_236_221..7_979_236_222, 1);
-    assert_eq!(summary.failure, None);
+    // In the first run, the key of the request moves. In the second, the key that answers its ticket does.
+    for seed in [7_979_236_221, 7_979_238_266] {
+        assert_eq!(sweep(seed..seed + 1, 1).failure, None);
+    }
 }
 
 #[test]
