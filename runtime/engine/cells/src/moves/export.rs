@@ -71,7 +71,7 @@ async fn drive(link: &CellLink) -> Result<(), MoveError> {
     if outgoing.phase == OutgoingPhase::Released && hand_over(link, outgoing.to).await? {
         return Ok(());
     }
-    let mut export = Export::begin(link).await?;
+    let mut export = Export::begin(link, outgoing.phase).await?;
     export.copy().await?;
     // This keeps the second flush, during which the keys pause, short.
     link.flush().await?;
@@ -151,7 +151,9 @@ struct Export<'a> {
 }
 
 impl<'a> Export<'a> {
-    async fn begin(link: &'a CellLink) -> Result<Self, MoveError> {
+    /// Fails if an earlier leader has taken the move beyond `phase` meanwhile. If it has released the partitions, a
+    /// new attempt would make the receiver drop the copy that now counts.
+    async fn begin(link: &'a CellLink, phase: OutgoingPhase) -> Result<Self, MoveError> {
         let from = link.cell.number;
         let Prospect { to, offer, began_ms, last_attempt, last_release } =
             link.read(move |state| Prospect::of(state, from)).await??;
@@ -161,8 +163,9 @@ impl<'a> Export<'a> {
             .await?;
         link.host.catch_up().await?;
         let outgoing = link.read(|state| state.moves().table().outgoing.clone()).await?;
-        let outgoing =
-            outgoing.filter(|it| it.attempt == Some(attempt) && it.epochs == offer.epochs);
+        let outgoing = outgoing.filter(|it| {
+            it.attempt == Some(attempt) && it.epochs == offer.epochs && it.phase == phase
+        });
         let outgoing = outgoing.ok_or(HostError::Refused(Refused::CellChanged))?;
 
         let begin = MoveMessage::Begin { offer, attempt, began_ms, last_release };
