@@ -89,7 +89,9 @@ pub(crate) async fn begin<'a>(
             link.persist(Part::Recovery, || find_gone_causes(link, &searched, &emitted)).await;
         emitted.retain(|_, cause| !gone.contains(cause));
         let missing = emitted.into_keys().collect();
-        Replay { link, recovery, lost, missing, requests }.run().await;
+        let inbox_next = recovery.inbox_offset;
+        let inbox_goal = Some(inbox_next);
+        Replay { link, recovery, lost, missing, requests, inbox_next, inbox_goal }.run().await;
         link.persist(Part::Recovery, || link.flush()).await;
         sleep(LOST_KEPT_FOR).await;
         to_sender.send_replace(None);
@@ -244,6 +246,10 @@ struct Replay<'a> {
     /// The names of the emitted events that have not come again.
     missing: HashSet<u64>,
     requests: BTreeMap<RequestName, Option<Answer>>,
+    /// The offset of the next message to search for answers.
+    inbox_next: u64,
+    /// Answers from this offset on find their requests in the log. `None` after another request was made again.
+    inbox_goal: Option<u64>,
 }
 
 impl Replay<'_> {
@@ -265,9 +271,9 @@ impl Replay<'_> {
             let stepped = async {
                 self.compare(&mut scan, &mut report, &mut waiting).await?;
                 self.answer(&mut waiting).await?;
-                self.has_caught_up(&mut goal).await
+                Ok(self.has_caught_up(&mut goal).await? && self.has_read_inbox().await?)
             };
-            let has_caught_up = stepped.await;
+            let has_caught_up: Result<bool, LinkError> = stepped.await;
             link.set_failure(Part::Recovery, has_caught_up.as_ref().err().map(ToString::to_string));
             if report.n_left_out > n_before || has_caught_up != Ok(true) {
                 last_repeat = Instant::now();
@@ -304,6 +310,7 @@ impl Replay<'_> {
     /// Keeps the answers to the lost requests. They can come before a handler has made its request again.
     fn note_answers(&mut self, reading: Reading) {
         let Reading::Arrived { arrival, .. } = reading else { return };
+        self.inbox_next = arrival.offset + 1;
         let Some(Envelope { message: Message::Notes(notes), .. }) = arrival.envelope else {
             return;
         };
@@ -334,7 +341,10 @@ impl Replay<'_> {
                 }
                 report.n_left_out += 1;
                 self.missing.remove(&name_of(topic.as_str(), &event));
-                waiting.extend(event.reply_address().map(|_| request_name(topic.as_str(), &event)));
+                if event.reply_address().is_some() {
+                    waiting.push(request_name(topic.as_str(), &event));
+                    self.inbox_goal = None;
+                }
                 if likeness == Likeness::Changed {
                     warn!(%topic, id = event.id(), "an event was emitted again with other content, and is left out");
                     report.n_changed += 1;
@@ -393,6 +403,23 @@ impl Replay<'_> {
                 .all(|(topic, floor)| goal.get(&topic).is_none_or(|end| floor >= *end))
         });
         Ok(are_settled.await?)
+    }
+
+    /// Whether [`Self::note_answers`] has seen all answers that have come before their requests were made again.
+    async fn has_read_inbox(&mut self) -> Result<bool, LinkError> {
+        let link = self.link;
+        let channel = Channel::Cell(link.cell.number);
+        let goal = match self.inbox_goal {
+            Some(goal) => goal,
+            None => link.read(move |state| state.cells().link().cursor(channel).next).await?,
+        };
+        self.inbox_goal = Some(goal);
+        if self.inbox_next >= goal {
+            return Ok(true);
+        }
+        // The broker may have deleted or lost the rest.
+        let extent = link.broker.extent(channel).await?;
+        Ok(self.inbox_next.max(extent.oldest) >= extent.end)
     }
 
     async fn has_read_channels(&self) -> Result<bool, LinkError> {
