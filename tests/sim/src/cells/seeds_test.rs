@@ -43,6 +43,20 @@ fn a_ticket_may_expire_if_its_partition_has_moved_since_the_backup_of_a_restored
 }
 
 #[test]
+#[ignore = "takes seconds"]
+fn a_new_leader_does_not_start_a_move_again_that_its_predecessor_has_just_released() {
+    for seed in [3_000_361, 3_006_141, 3_016_705] {
+        assert_eq!(sweep(seed..seed + 1, 1).failure, None);
+    }
+}
+
+#[test]
+#[ignore = "takes seconds"]
+fn a_recovery_waits_for_its_answers_while_the_broker_is_down() {
+    assert_eq!(sweep(3_014_487..3_014_488, 1).failure, None);
+}
+
+#[test]
 fn a_seed_determines_its_run() {
     assert_eq!(sweep(12..16, 1).hash, sweep(12..16, 1).hash);
     assert!(trace(3) == trace(3));
