@@ -29,7 +29,7 @@ use crate::wire::{Assembler, Call, CallKind, Envelope, Message, WHOLE_BYTES_MAX,
 /// The pause before a task repeats what has failed.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The longest wait for a message that a channel is known to have.
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most calls that wait for their replies.
 const CALLS_MAX: usize = 4_096;
 

@@ -18,12 +18,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::broker::{BrokerFailure, ChannelReader, StoredMessage};
 use crate::full_topics::FullTopics;
 use crate::host::HostError;
-use crate::link::{CellLink, RETRY_PAUSE};
+use crate::link::{CellLink, READ_TIMEOUT, RETRY_PAUSE};
 use crate::receiver::{Action, Arrival, COMMAND_BYTES, Plan, Receiver};
 use crate::sending::RECORD_INTERVAL;
 use crate::status::Part;
 use crate::view::{Layout, Progress};
-use crate::wire::{Assembler, Call, CallKind, Message, Resend};
+use crate::wire::{Assembler, Call, CallKind, FramePlace, Message, Resend};
 
 /// The size of the messages that are read before they are committed.
 const ARRIVED_BYTES_MAX: usize = 4 << 20;
@@ -33,6 +33,8 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_secs(2);
 const REOPEN_PAUSE: Duration = Duration::from_millis(200);
 /// How long a reader waits for the rest of a backlog before it asks whether the broker still has it.
 const BACKLOG_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How many messages a reader goes back for the beginning of a message, in one search after the other.
+const LOOKBACK_DISTANCES: [u64; 3] = [16, 512, 16_384];
 /// The most confirmations of notes that wait for the next record.
 const CONFIRMATIONS_MAX: usize = 2_048;
 
@@ -192,6 +194,9 @@ impl FollowedChannel<'_> {
     async fn read(&mut self) -> Result<Reading, BrokerFailure> {
         let Self { link, channel, .. } = *self;
         let Some(stored) = self.next_message().await? else { return self.open().await };
+        if let Some(hash) = self.assembler.missed_beginning(&stored.bytes) {
+            self.fetch_earlier_parts(hash, stored.offset).await?;
+        }
         self.next = stored.offset + 1;
         let n_bytes = stored.bytes.len();
         let envelope = self.assembler.push(stored.bytes).unwrap_or_else(|bad| {
@@ -225,6 +230,40 @@ impl FollowedChannel<'_> {
                 return Ok(None);
             }
         }
+    }
+
+    /// Gives the assembler the parts of a message that are stored before the offset `end`. A cursor can lie between two
+    /// parts, and a restored sender could not send that message again.
+    async fn fetch_earlier_parts(&mut self, hash: u64, end: u64) -> Result<(), BrokerFailure> {
+        let Self { link, channel, .. } = *self;
+        let oldest = link.broker.extent(channel).await?.oldest;
+        let mut parts = Vec::new();
+        for distance in LOOKBACK_DISTANCES {
+            let start = end.saturating_sub(distance).max(oldest);
+            let mut reader = link.broker.open(channel, start.min(end)).await?;
+            let mut has_beginning = false;
+            parts.clear();
+            loop {
+                let silent =
+                    |_| BrokerFailure(format!("the channel of {channel} delivers no messages"));
+                let stored = timeout(READ_TIMEOUT, reader.next()).await.map_err(silent)??;
+                if stored.offset >= end {
+                    break;
+                }
+                if let Some(place) = FramePlace::of(&stored.bytes).filter(|it| it.hash == hash) {
+                    has_beginning |= place.number == 0;
+                    parts.push(stored.bytes);
+                }
+            }
+            if has_beginning || start == oldest {
+                break;
+            }
+        }
+        for part in parts {
+            // A message that ends before `end` has arrived already.
+            _ = self.assembler.push(part);
+        }
+        Ok(())
     }
 
     async fn open(&mut self) -> Result<Reading, BrokerFailure> {

@@ -187,6 +187,21 @@ pub struct Assembler {
     incomplete: VecDeque<Incomplete>,
 }
 
+/// Which part of which message a frame carries.
+pub(crate) struct FramePlace {
+    pub(crate) hash: u64,
+    pub(crate) number: u8,
+}
+
+impl FramePlace {
+    pub(crate) fn of(frame: &[u8]) -> Option<Self> {
+        let mut header = frame.get(..HEADER_BYTES)?.strip_prefix(&MAGIC)?;
+        // The sender, and its number of partitions.
+        header.advance(2 * size_of::<u16>());
+        Some(Self { hash: header.get_u64_le(), number: header.get_u8() })
+    }
+}
+
 #[derive(Debug)]
 struct Incomplete {
     hash: u64,
@@ -224,6 +239,13 @@ impl Assembler {
             message if n_partitions == self.n_partitions => Ok(Some(Envelope { from, message })),
             _ => Err(BadFrame::OtherPartitions { from, n_partitions }),
         }
+    }
+
+    /// The hash of the frame's message, if the frame continues a message that this assembler has seen nothing of.
+    pub(crate) fn missed_beginning(&self, frame: &[u8]) -> Option<u64> {
+        let FramePlace { hash, number } = FramePlace::of(frame)?;
+        let is_known = self.incomplete.iter().any(|it| it.hash == hash);
+        (number > 0 && !is_known).then_some(hash)
     }
 
     fn collect(&mut self, hash: u64, number: usize, n_parts: usize, part: Bytes) -> Option<Bytes> {

@@ -28,9 +28,6 @@ use crate::cells::ledger::Ledger;
 
 /// The longest time from the publication of an event to its effect, in a run without faults.
 const PAUSE_MAX_MS: u64 = 2_000;
-/// The additional time if a partition moves between the parts of a large pack. The new owner notices that the pack is
-/// missing when its sender probes the channel.
-const SPLIT_PACK_PAUSE_MS: u64 = 3_000;
 
 pub(super) type CommandResult = Result<CommandReply, Refused>;
 
@@ -295,9 +292,7 @@ impl Cluster {
                 let since_ms =
                     sending.map_or(u64::MAX, |it| std::mem::replace(&mut it.at_ms, u64::MAX));
                 let pause_ms = env.now_ms().saturating_sub(since_ms);
-                let may_split_pack = env.stats.large_events > 0 && env.stats.moved_partitions > 0;
-                let limit_ms = PAUSE_MAX_MS + if may_split_pack { SPLIT_PACK_PAUSE_MS } else { 0 };
-                if pause_ms > limit_ms && env.plan.is_calm() {
+                if pause_ms > PAUSE_MAX_MS && env.plan.is_calm() {
                     env.violate(
                         "I60",
                         format!("{id} has waited for {pause_ms} ms without a fault"),

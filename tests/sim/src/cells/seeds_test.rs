@@ -57,6 +57,15 @@ fn a_recovery_waits_for_its_answers_while_the_broker_is_down() {
 }
 
 #[test]
+#[ignore = "takes seconds"]
+fn a_reader_that_starts_between_the_parts_of_a_message_gets_that_message() {
+    // The cursor comes from a move in the first run, and from a backup in the second.
+    for seed in [3_012_101, 3_043_709] {
+        assert_eq!(sweep(seed..seed + 1, 1).failure, None);
+    }
+}
+
+#[test]
 fn a_seed_determines_its_run() {
     assert_eq!(sweep(12..16, 1).hash, sweep(12..16, 1).hash);
     assert!(trace(3) == trace(3));
