@@ -20,7 +20,7 @@ use tidings_types::seam::millis;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::broker::{Broker, BrokerFailure};
+use crate::broker::{Broker, BrokerFailure, StoredMessage};
 use crate::host::{Host, HostError, read};
 use crate::status::{LinkStatus, Part};
 use crate::view::{Layout, Progress};
@@ -29,7 +29,7 @@ use crate::wire::{Assembler, Call, CallKind, Envelope, Message, WHOLE_BYTES_MAX,
 /// The pause before a task repeats what has failed.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The longest wait for a message that a channel is known to have.
-pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most calls that wait for their replies.
 const CALLS_MAX: usize = 4_096;
 
@@ -254,17 +254,32 @@ impl CellLink {
         offsets: Range<u64>,
         mut visit: impl FnMut(Envelope, u64) -> Option<T>,
     ) -> Result<Option<T>, LinkError> {
+        let mut assembler = Assembler::new(self.cell);
+        let visit_frame = |stored: StoredMessage| {
+            let envelope = assembler.push(stored.bytes).ok().flatten()?;
+            visit(envelope, stored.stored_ms)
+        };
+        Ok(self.search_frames(channel, offsets, visit_frame).await?)
+    }
+
+    /// As [`Self::search`], with the frames as the broker has stored them. If the broker has lost the last of these
+    /// offsets, `visit` also gets the first frame after them.
+    pub(crate) async fn search_frames<T>(
+        &self,
+        channel: Channel,
+        offsets: Range<u64>,
+        mut visit: impl FnMut(StoredMessage) -> Option<T>,
+    ) -> Result<Option<T>, BrokerFailure> {
         if offsets.is_empty() {
             return Ok(None);
         }
         let mut reader = self.broker.open(channel, offsets.start).await?;
-        let mut assembler = Assembler::new(self.cell);
         loop {
             let silent = || BrokerFailure(format!("the channel of {channel} delivers no messages"));
             let stored = timeout(READ_TIMEOUT, reader.next()).await.map_err(|_| silent())??;
-            let envelope = assembler.push(stored.bytes).ok().flatten();
-            let found = envelope.and_then(|envelope| visit(envelope, stored.stored_ms));
-            if found.is_some() || stored.offset + 1 >= offsets.end {
+            let is_last = stored.offset + 1 >= offsets.end;
+            let found = visit(stored);
+            if found.is_some() || is_last {
                 return Ok(found);
             }
         }

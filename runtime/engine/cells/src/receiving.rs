@@ -1,6 +1,7 @@
 //! Drives the [receiver](crate::receiver): reads channels, commits their content, and passes the rest on.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt::Display;
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +19,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::broker::{BrokerFailure, ChannelReader, StoredMessage};
 use crate::full_topics::FullTopics;
 use crate::host::HostError;
-use crate::link::{CellLink, READ_TIMEOUT, RETRY_PAUSE};
+use crate::link::{CellLink, RETRY_PAUSE};
 use crate::receiver::{Action, Arrival, COMMAND_BYTES, Plan, Receiver};
 use crate::sending::RECORD_INTERVAL;
 use crate::status::Part;
 use crate::view::{Layout, Progress};
-use crate::wire::{Assembler, Call, CallKind, FramePlace, Message, Resend};
+use crate::wire::{Assembler, Call, CallKind, Frame, Message, Resend};
 
 /// The size of the messages that are read before they are committed.
 const ARRIVED_BYTES_MAX: usize = 4 << 20;
@@ -33,8 +34,10 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_secs(2);
 const REOPEN_PAUSE: Duration = Duration::from_millis(200);
 /// How long a reader waits for the rest of a backlog before it asks whether the broker still has it.
 const BACKLOG_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How many messages a reader goes back for the beginning of a message, in one search after the other.
-const LOOKBACK_DISTANCES: [u64; 3] = [16, 512, 16_384];
+/// How many frames a reader goes back at most to find the beginning of a message.
+const LOOKBACK_MAX: u64 = 16_384;
+/// The beginning is usually close, so the shorter distances are tried first.
+const LOOKBACK_DISTANCES: [u64; 3] = [16, 512, LOOKBACK_MAX];
 /// The most confirmations of notes that wait for the next record.
 const CONFIRMATIONS_MAX: usize = 2_048;
 
@@ -192,21 +195,26 @@ struct FollowedChannel<'a> {
 
 impl FollowedChannel<'_> {
     async fn read(&mut self) -> Result<Reading, BrokerFailure> {
-        let Self { link, channel, .. } = *self;
         let Some(stored) = self.next_message().await? else { return self.open().await };
-        if let Some(hash) = self.assembler.missed_beginning(&stored.bytes) {
-            self.fetch_earlier_parts(hash, stored.offset).await?;
+        let n_bytes = stored.bytes.len();
+        let frame = Frame::parse(stored.bytes);
+        if let Ok(frame) = &frame
+            && self.assembler.has_missed_beginning(frame)
+        {
+            // The frame is read again after a failure, and must then start another search.
+            let fetched = self.fetch_earlier_parts(frame.hash, stored.offset).await;
+            fetched.inspect_err(|_| self.assembler.forget(frame.hash))?;
         }
         self.next = stored.offset + 1;
-        let n_bytes = stored.bytes.len();
-        let envelope = self.assembler.push(stored.bytes).unwrap_or_else(|bad| {
-            let sentence =
-                format!("The channel of {channel} contains a message that was skipped: {bad}.");
-            link.report(|status| status.bad_message = Some(sentence));
-            None
-        });
+        let envelope = match frame.and_then(|frame| self.assembler.push_parsed(frame)) {
+            Ok(envelope) => envelope,
+            Err(bad) => {
+                self.report_skipped(bad);
+                None
+            }
+        };
         let arrival = Arrival {
-            channel,
+            channel: self.channel,
             offset: stored.offset,
             stored_ms: stored.stored_ms,
             n_bytes,
@@ -237,33 +245,36 @@ impl FollowedChannel<'_> {
     async fn fetch_earlier_parts(&mut self, hash: u64, end: u64) -> Result<(), BrokerFailure> {
         let Self { link, channel, .. } = *self;
         let oldest = link.broker.extent(channel).await?.oldest;
-        let mut parts = Vec::new();
         for distance in LOOKBACK_DISTANCES {
-            let start = end.saturating_sub(distance).max(oldest);
-            let mut reader = link.broker.open(channel, start.min(end)).await?;
+            // The assembler must get the parts in their order, so each search starts afresh.
+            self.assembler.forget(hash);
             let mut has_beginning = false;
-            parts.clear();
-            loop {
-                let silent =
-                    |_| BrokerFailure(format!("the channel of {channel} delivers no messages"));
-                let stored = timeout(READ_TIMEOUT, reader.next()).await.map_err(silent)??;
-                if stored.offset >= end {
-                    break;
+            let visit = |stored: StoredMessage| {
+                let frame = Frame::parse(stored.bytes).ok()?;
+                if frame.hash == hash && stored.offset < end {
+                    has_beginning |= frame.part == 0;
+                    // A message that ends before `end` has arrived already.
+                    _ = self.assembler.push_parsed(frame);
                 }
-                if let Some(place) = FramePlace::of(&stored.bytes).filter(|it| it.hash == hash) {
-                    has_beginning |= place.number == 0;
-                    parts.push(stored.bytes);
-                }
-            }
+                None::<()>
+            };
+            let start = end.saturating_sub(distance).max(oldest);
+            link.search_frames(channel, start..end, visit).await?;
             if has_beginning || start == oldest {
-                break;
+                return Ok(());
             }
         }
-        for part in parts {
-            // A message that ends before `end` has arrived already.
-            _ = self.assembler.push(part);
-        }
+        self.report_skipped(format_args!(
+            "its first part is not among the {LOOKBACK_MAX} messages before offset {end}"
+        ));
         Ok(())
+    }
+
+    fn report_skipped(&self, reason: impl Display) {
+        let channel = self.channel;
+        let sentence =
+            format!("The channel of {channel} contains a message that was skipped: {reason}.");
+        self.link.report(|status| status.bad_message = Some(sentence));
     }
 
     async fn open(&mut self) -> Result<Reading, BrokerFailure> {

@@ -88,10 +88,17 @@ pub(crate) async fn begin<'a>(
         let gone =
             link.persist(Part::Recovery, || find_gone_causes(link, &searched, &emitted)).await;
         emitted.retain(|_, cause| !gone.contains(cause));
-        let missing = emitted.into_keys().collect();
-        let inbox_next = recovery.inbox_offset;
-        let inbox_goal = Some(inbox_next);
-        Replay { link, recovery, lost, missing, requests, inbox_next, inbox_goal }.run().await;
+        let replay = Replay {
+            link,
+            lost,
+            missing: emitted.into_keys().collect(),
+            requests,
+            inbox_next: recovery.inbox_offset,
+            inbox_goal: recovery.inbox_offset,
+            is_inbox_goal_stale: false,
+            recovery,
+        };
+        replay.run().await;
         link.persist(Part::Recovery, || link.flush()).await;
         sleep(LOST_KEPT_FOR).await;
         to_sender.send_replace(None);
@@ -248,8 +255,11 @@ struct Replay<'a> {
     requests: BTreeMap<RequestName, Option<Answer>>,
     /// The offset of the next message to search for answers.
     inbox_next: u64,
-    /// Answers from this offset on find their requests in the log. `None` after another request was made again.
-    inbox_goal: Option<u64>,
+    /// The receiver had read the inbox up to this offset when the last request was made again. It has dropped the
+    /// answers before it whose requests were not in the log yet, so the replay must read that far.
+    inbox_goal: u64,
+    /// Whether a request was made again since `inbox_goal` was set.
+    is_inbox_goal_stale: bool,
 }
 
 impl Replay<'_> {
@@ -343,7 +353,7 @@ impl Replay<'_> {
                 self.missing.remove(&name_of(topic.as_str(), &event));
                 if event.reply_address().is_some() {
                     waiting.push(request_name(topic.as_str(), &event));
-                    self.inbox_goal = None;
+                    self.is_inbox_goal_stale = true;
                 }
                 if likeness == Likeness::Changed {
                     warn!(%topic, id = event.id(), "an event was emitted again with other content, and is left out");
@@ -409,17 +419,19 @@ impl Replay<'_> {
     async fn has_read_inbox(&mut self) -> Result<bool, LinkError> {
         let link = self.link;
         let channel = Channel::Cell(link.cell.number);
-        let goal = match self.inbox_goal {
-            Some(goal) => goal,
-            None => link.read(move |state| state.cells().link().cursor(channel).next).await?,
-        };
-        self.inbox_goal = Some(goal);
-        if self.inbox_next >= goal {
-            return Ok(true);
+        if self.is_inbox_goal_stale {
+            self.inbox_goal =
+                link.read(move |state| state.cells().link().cursor(channel).next).await?;
+            self.is_inbox_goal_stale = false;
         }
-        // The broker may have deleted or lost the rest.
-        let extent = link.broker.extent(channel).await?;
-        Ok(self.inbox_next.max(extent.oldest) >= extent.end)
+        Ok(self.inbox_next >= self.inbox_goal
+            || self.is_exhausted(channel, self.inbox_next).await?)
+    }
+
+    /// Whether the broker has no message from this offset on, for example because it has deleted or lost them.
+    async fn is_exhausted(&self, channel: Channel, offset: u64) -> Result<bool, LinkError> {
+        let extent = self.link.broker.extent(channel).await?;
+        Ok(offset.max(extent.oldest) >= extent.end)
     }
 
     async fn has_read_channels(&self) -> Result<bool, LinkError> {
@@ -451,9 +463,7 @@ impl Replay<'_> {
                 .collect::<Vec<_>>()
         });
         for (channel, next) in behind.await? {
-            // The broker may have deleted or lost the rest.
-            let extent = self.link.broker.extent(channel).await?;
-            if next.max(extent.oldest) < extent.end {
+            if !self.is_exhausted(channel, next).await? {
                 return Ok(false);
             }
         }

@@ -187,18 +187,33 @@ pub struct Assembler {
     incomplete: VecDeque<Incomplete>,
 }
 
-/// Which part of which message a frame carries.
-pub(crate) struct FramePlace {
+/// One part of a message, as a channel stores it.
+#[derive(Debug)]
+pub(crate) struct Frame {
+    from: u16,
+    n_partitions: u16,
+    /// The hash of the whole message, which identifies it.
     pub(crate) hash: u64,
-    pub(crate) number: u8,
+    /// The index of this part, from 0.
+    pub(crate) part: usize,
+    n_parts: usize,
+    body: Bytes,
 }
 
-impl FramePlace {
-    pub(crate) fn of(frame: &[u8]) -> Option<Self> {
-        let mut header = frame.get(..HEADER_BYTES)?.strip_prefix(&MAGIC)?;
-        // The sender, and its number of partitions.
-        header.advance(2 * size_of::<u16>());
-        Some(Self { hash: header.get_u64_le(), number: header.get_u8() })
+impl Frame {
+    pub(crate) fn parse(mut bytes: Bytes) -> Result<Self, BadFrame> {
+        if bytes.len() < HEADER_BYTES || bytes.split_to(MAGIC.len()) != MAGIC[..] {
+            return Err(BadFrame::Malformed);
+        }
+        let from = bytes.get_u16_le();
+        let n_partitions = bytes.get_u16_le();
+        let hash = bytes.get_u64_le();
+        let part = usize::from(bytes.get_u8());
+        let n_parts = usize::from(bytes.get_u8());
+        if !(1..=CELLS_MAX).contains(&from) || part >= n_parts || n_parts > PARTS_MAX {
+            return Err(BadFrame::Malformed);
+        }
+        Ok(Self { from, n_partitions, hash, part, n_parts, body: bytes })
     }
 }
 
@@ -217,20 +232,13 @@ impl Assembler {
     ///
     /// # Errors
     /// If the frame cannot be used.
-    pub fn push(&mut self, mut frame: Bytes) -> Result<Option<Envelope>, BadFrame> {
-        if frame.len() < HEADER_BYTES || frame.split_to(MAGIC.len()) != MAGIC[..] {
-            return Err(BadFrame::Malformed);
-        }
-        let from = frame.get_u16_le();
-        let n_partitions = frame.get_u16_le();
-        let hash = frame.get_u64_le();
-        let number = usize::from(frame.get_u8());
-        let n_parts = usize::from(frame.get_u8());
-        if !(1..=CELLS_MAX).contains(&from) || number >= n_parts || n_parts > PARTS_MAX {
-            return Err(BadFrame::Malformed);
-        }
-        let whole =
-            if n_parts == 1 { Some(frame) } else { self.collect(hash, number, n_parts, frame) };
+    pub fn push(&mut self, frame: Bytes) -> Result<Option<Envelope>, BadFrame> {
+        self.push_parsed(Frame::parse(frame)?)
+    }
+
+    pub(crate) fn push_parsed(&mut self, frame: Frame) -> Result<Option<Envelope>, BadFrame> {
+        let Frame { from, n_partitions, hash, part, n_parts, body } = frame;
+        let whole = if n_parts == 1 { Some(body) } else { self.collect(hash, part, n_parts, body) };
         let Some(whole) = whole else { return Ok(None) };
         let message = (xxh3_64(&whole) == hash).then(|| codec::decode_shared(&whole).ok());
         match message.flatten().ok_or(BadFrame::Malformed)? {
@@ -241,18 +249,21 @@ impl Assembler {
         }
     }
 
-    /// The hash of the frame's message, if the frame continues a message that this assembler has seen nothing of.
-    pub(crate) fn missed_beginning(&self, frame: &[u8]) -> Option<u64> {
-        let FramePlace { hash, number } = FramePlace::of(frame)?;
-        let is_known = self.incomplete.iter().any(|it| it.hash == hash);
-        (number > 0 && !is_known).then_some(hash)
+    /// Whether the frame continues a message that this assembler has seen nothing of.
+    pub(crate) fn has_missed_beginning(&self, frame: &Frame) -> bool {
+        frame.part > 0 && self.incomplete.iter().all(|it| it.hash != frame.hash)
     }
 
-    fn collect(&mut self, hash: u64, number: usize, n_parts: usize, part: Bytes) -> Option<Bytes> {
+    /// Drops the parts of the message with this hash.
+    pub(crate) fn forget(&mut self, hash: u64) {
+        self.incomplete.retain(|it| it.hash != hash);
+    }
+
+    fn collect(&mut self, hash: u64, part: usize, n_parts: usize, body: Bytes) -> Option<Bytes> {
         let known = self.incomplete.iter().position(|it| it.hash == hash);
         let known = known.and_then(|idx| self.incomplete.remove(idx));
         let mut message = known.unwrap_or_else(|| Incomplete { hash, parts: vec![None; n_parts] });
-        *message.parts.get_mut(number)? = Some(part);
+        *message.parts.get_mut(part)? = Some(body);
         if let Some(parts) = message.parts.iter().cloned().collect::<Option<Vec<_>>>() {
             return Some(parts.concat().into());
         }
