@@ -235,6 +235,13 @@ impl Groups<'_> {
         if found.len() == 1 {
             return Ok(found.swap_remove(0));
         }
+        let former = name.clone();
+        if let Some(renamed) = self.node.read_state(move |it| it.groups().asked(&former)).await?
+            && renamed.name != *name
+        {
+            let what = format!("service {name} (renamed to {})", renamed.name);
+            return Err(FindError::NotFound { what });
+        }
         let names: Vec<_> = found.iter().map(|group| group.name.as_str()).collect();
         let what = match names.as_slice() {
             [] => format!("service {name}"),

@@ -763,7 +763,11 @@ fn unused_groups_and_topics_are_removed() {
         assert_eq!(delete(&format!("{path}?dry_run=true")).status, 409, "{path}");
     }
     command(Command::LeaveGroup { group, node, incarnation });
-    for path in ["/v1/services/former", "/v1/topics/users"] {
+    assert_eq!(served.post("/v1/services/former/rename", r#"{"name":"current"}"#).status, 200);
+    let missing = served.get("/v1/services/former");
+    assert_eq!(missing.status, 404);
+    assert_eq!(missing.json()["detail"], "service former (renamed to current) does not exist");
+    for path in ["/v1/services/current", "/v1/topics/users"] {
         assert_eq!(delete(&format!("{path}?dry_run=true")).status, 200, "{path}");
         assert_eq!(served.get(path).status, 200, "{path}");
         assert_eq!(delete(path).status, 200, "{path}");
