@@ -131,6 +131,12 @@ mod slow {
     fn ten_thousand_starts_and_stops_leave_the_state_as_large_as_before() {
         let mut state = with_credential();
         let shared = create_group(&mut state, "billing", GroupStart::Earliest).unwrap();
+        // A group remembers its last sole member, so it needs one from the start.
+        let group = shared;
+        let node = NodeId::new(1);
+        let incarnation = Incarnation::new(1);
+        run(&mut state, Command::JoinGroup { group, node, incarnation, n_removals: 0 }).unwrap();
+        run(&mut state, Command::LeaveGroup { group, node, incarnation }).unwrap();
         let n_bytes = state.encode().len();
         for number in 0..10_000 {
             let ProcessId { node: instance, incarnation } = open(&mut state, number).unwrap();
