@@ -257,7 +257,7 @@ class Node(Server):
         return not cell or (cell["unsent"] == 0 and cell["unread"] is not None)
 
     def counts(self) -> dict[str, int]:
-        counts, query = {}, {"limit": 1_000}
+        counts, query = {}, {"limit": 1_000, "this_cell": "true"}
         while True:
             page = self.get(f"{GROUP}/state/keys?{urllib.parse.urlencode(query)}")
             counts |= {it["key"]: it["state"] for it in page["keys"]}
