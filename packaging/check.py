@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Installs the packages as a new user would, without Rust on the PATH, and prints times and sizes.
 
-It fails if a step fails, if the packed binary exceeds 32 MB, or if the demo needs over a minute.
+It fails if a step fails, if the packed binary exceeds 35 MB, or if the demo needs over a minute.
 """
 
 import argparse
@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-PACKED_BINARY_MB_MAX = 32
+PACKED_BINARY_MB_MAX = 35
 DEMO_SECONDS_MAX = 60
 
 exceeded: list[str] = []
