@@ -25,7 +25,15 @@ from order_load import (
     note,
     when_ready,
 )
-from processes import Process, Processes, leave_network, memory_mib, proportional_mib, wait_until
+from processes import (
+    Process,
+    Processes,
+    cpu_us,
+    leave_network,
+    memory_mib,
+    proportional_mib,
+    wait_until,
+)
 from report import report
 
 HERE = Path(__file__).resolve().parent
@@ -118,11 +126,18 @@ def measure_groups(system: System, options: Options) -> Figures:
 
 def measure_counter(system: System, options: Options) -> Figures:
     load = Load(system, "counts", ["read-counts"])
-    counter, _ = system.counters()
+    pids = [counter.process.pid for counter in system.counters()]
+    rates = load.highest_rates(options)
+    cpu_before = {pid: cpu_us(pid) for pid in pids}
+    p99s_ms = load.steady_p99_ms(options)
+    # One counter may get all of a light load, and killing the other would pause nothing.
+    cpu_used = {pid: round(cpu_us(pid) - cpu_before[pid]) for pid in pids}
+    note(f"CPU time of the counters under the steady load, µs: {list(cpu_used.values())}")
+    busiest = max(pids, key=lambda pid: cpu_used[pid])
     return {
-        "counter, events/s": load.highest_rates(options),
-        "p99 until a count is readable at 1,000/s, ms": load.steady_p99_ms(options),
-        "pause after the kill of a counter, ms": [load.pause_ms(counter.process.pid, options)],
+        "counter, events/s": rates,
+        "p99 until a count is readable at 1,000/s, ms": p99s_ms,
+        "pause after the kill of a counter, ms": [load.pause_ms(busiest, options)],
         "pause after the kill of a server, ms": [load.pause_ms(system.server_to_kill(), options)],
     }
 
