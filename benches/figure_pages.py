@@ -161,7 +161,6 @@ def streams(source: Source) -> str:
     labels = {
         "counter, events/s": "events/s",
         "p99 until a count is readable at 1,000/s, ms": "p99 until a count is readable at 1,000 events/s, ms",
-        "pause after the kill of a counter, ms": "pause after the kill of a counter's process, ms",
         "pause after the kill of a server, ms": "pause after the kill of a server, ms",
     }
     rows = [compared(label, *beside_kafka(source, "streams", row)) for row, label in labels.items()]

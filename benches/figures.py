@@ -124,7 +124,9 @@ def version_of(peer: str) -> str:
 def describe_machine() -> str:
     memory_gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     n_cores = len(os.sched_getaffinity(0))
-    return f"{n_cores} cores ({platform.machine()}) and {memory_gib:.0f} GiB"
+    # Two machines with as many cores can differ fivefold. Not every architecture names its model.
+    model = re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    return f"{n_cores} cores ({model[1] if model else platform.machine()}) and {memory_gib:.0f} GiB"
 
 
 def commit_of_code() -> str:
