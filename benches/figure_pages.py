@@ -291,12 +291,14 @@ def readme(source: Source) -> str:
     publish, end_to_end, counting = map(ratio, leads(source).values())
     our_p99, their_p99, _ = beside_jetstream(source, 3, "p99 at 1,000/s, ms")
     our_rate, kafka_rate = beside_kafka(source, "kafka", "publish and two groups, events/s")
+    our_counts, streams_counts = beside_kafka(source, "streams", "counter, events/s")
     return (
         f"![On three nodes, tidings reaches {publish} times NATS JetStream's throughput when publishing, "
         f"{end_to_end} times end to end with two services, and {counting} times with a counter for each key]({CHART})\n\n"
         f"In [these comparisons](docs/reference/comparison.md), tidings syncs each event to disk, and the others do not. "
-        f"Its p99 latency is {difference(our_p99, their_p99)} than JetStream's, "
-        f"and its throughput is {difference(our_rate, kafka_rate)} than Kafka's. The figures are from {source.commits()}."
+        f"On three nodes, its p99 latency is {difference(our_p99, their_p99)} than JetStream's. "
+        f"Its throughput is {difference(our_rate, kafka_rate)} than Kafka's, "
+        f"and {difference(our_counts, streams_counts)} than that of Kafka Streams. The figures are from {source.commits()}."
     )
 
 
