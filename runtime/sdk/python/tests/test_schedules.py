@@ -1,5 +1,6 @@
 """Cron schedules on a real node, whose time the tests advance."""
 
+import asyncio
 from datetime import timedelta
 
 import pytest
@@ -50,8 +51,10 @@ async def test_a_schedule_ends_with_the_version_that_has_it(tidings_node: StartN
     await node.stop_services()
     await node.start_services(new)
     assert len(await operate(node, "GET", "/v1/schedules")) == 1
-    await node.advance(minutes=2)
-    assert await operate(node, "GET", "/v1/schedules") == []
+    # The minute of grace starts at the leader's next review, which `advance` does not wait for.
+    async with asyncio.timeout(60):
+        while await operate(node, "GET", "/v1/schedules"):
+            await node.advance(minutes=2)
 
 
 async def test_a_wrong_expression_stops_the_start() -> None:
