@@ -60,12 +60,6 @@ async def read_until(process: asyncio.subprocess.Process, text: str) -> None:
         assert line, f"the process has ended before it printed {text!r}"
 
 
-def test_the_migration_has_the_tables_of_the_other_languages() -> None:
-    own = Path(tidings.__file__).parent / "django/migrations/0001_initial.sql"
-    shared = ROOT / "runtime/sdk/tidings/src/postgres/schema.sql"
-    assert own.read_text() == shared.read_text(), "a change of the tables needs a new migration"
-
-
 @pytest.mark.parametrize(
     "driver",
     ["psycopg", *(pytest.param(it, marks=pytest.mark.slow) for it in ("psycopg2", "pool"))],

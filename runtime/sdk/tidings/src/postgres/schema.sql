@@ -144,7 +144,7 @@ begin
             own_step := left(encode(sha256(convert_to(array_to_json(array[service, event.type])::text, 'UTF8')), 'hex'), 8);
             other_steps := '{}';
             rounds := null;
-            foreach step in array (string_to_array(btrim(coalesce(earlier_rounds, ''), '"'), ','))[:32] loop
+            foreach step in array (string_to_array(btrim(coalesce(earlier_rounds, ''), '"'), ','))[1:32] loop
                 exit when step !~ '^[0-9a-f]{8}:[0-9]{1,9}$';
                 if starts_with(step, own_step) then
                     rounds := coalesce(rounds, split_part(step, ':', 2)::bigint);
@@ -153,7 +153,7 @@ begin
                 end if;
             end loop;
             step := own_step || ':' || (coalesce(rounds, 0) + 1);
-            members := members || ('"causationrounds":' || to_json(array_to_string(step || other_steps[:31], ',')));
+            members := members || ('"causationrounds":' || to_json(array_to_string(step || other_steps[1:31], ',')));
         end if;
 
         names := '{}';

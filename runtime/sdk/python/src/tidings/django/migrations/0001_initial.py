@@ -17,7 +17,7 @@ end $$;
 create trigger flush after truncate on tidings_flushmarker execute function tidings.flush();
 """
 _DROP = """
-drop function tidings.flush, tidings.renumber, tidings.emit cascade;
+drop function tidings.flush, tidings.renumber cascade;
 drop table tidings.outbox, tidings.outbox_log, tidings.relay, tidings.inbox;
 """
 
