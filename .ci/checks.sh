@@ -1,4 +1,6 @@
 # The parts that `.ci/run` and `.ci/full` share. Source it in the root of the checkout to use their tools yourself.
+# shellcheck shell=bash
+# shellcheck disable=SC2030,SC2031 # Checks in the background keep their own list of failures.
 
 export TEST_TOOLS="${CARGO_TARGET_DIR:-$PWD/target}/tools"
 export PATH="$TEST_TOOLS/bin:$TEST_TOOLS/python/bin:$TEST_TOOLS/js/node_modules/.bin:$PATH"
@@ -56,22 +58,6 @@ loom() {
         cargo test --locked --quiet --package tidings-types --lib sync -- --nocapture
 }
 
-# Checks the types and the format of the Python library, and of the programs that use it.
-lint_python() (
-    cd runtime/sdk/python || return
-    programs=(../../../{services/welcome-python,services/shop,tests/accept/languages,tests/accept/brokers/formats/handlers.py,tests/accept/verify/bank})
-    programs+=(../../tools/cli/templates/python ../../../packaging ../../../tests/{containers,fixtures,frameworks/*.py,kafka,linearizability} ../../../services/{marketplace,payments})
-    ruff check --quiet && ruff format --check --config pyproject.toml . "${programs[@]}" ../../tools/cli/templates/django &&
-        mypy --strict src tests "${programs[@]}"
-)
-
-# The same for TypeScript. The library's tsconfig.json is strict, and lists the programs.
-lint_typescript() {
-    .ci/generate-typescript --check && npm run --silent --workspace tidings check &&
-        prettier --check --config runtime/sdk/typescript/.prettierrc.json services/{welcome-typescript,shop}/*.mts tests/accept/{languages,brokers/formats}/*.mts \
-            runtime/tools/cli/templates/typescript/*.mts
-}
-
 # Runs the libraries' own tests with the binary of a profile: debug or release.
 test_libraries() {
     check test_python "$1"
@@ -83,7 +69,7 @@ test_typescript() { with_binary "$1" npm test --silent --workspace tidings; }
 
 # With debug, the libraries leave out their slow tests, and some kinds of database pools.
 with_binary() { # profile, command…
-    local -x QUICK_TESTS= TIDINGS_BIN
+    local -x QUICK_TESTS='' TIDINGS_BIN
     [ "$1" = release ] || QUICK_TESTS=1
     TIDINGS_BIN=$(realpath -m "${CARGO_TARGET_DIR:-target}/$1/tidings")
     "${@:2}"
@@ -96,30 +82,8 @@ package() (
     [ -x "$rust/bin/cargo" ] || micromamba create --quiet --yes --prefix "$rust" --channel conda-forge "rust=$oldest" || return
     # Cargo takes a version for immutable, so in a used folder it could build against the packages of an earlier run.
     target=$(mktemp -d "$TEST_TOOLS/package.XXXXXX") && trap 'rm -rf "$target"' EXIT
-    mapfile -t packages < <(git grep -l '^publish = true' -- '*/Cargo.toml' | xargs grep -hm1 '^name = ' | cut -d'"' -f2)
+    mapfile -t crates < <(git grep -l '^publish = true' -- '*/Cargo.toml' | xargs grep -hm1 '^name = ' | cut -d'"' -f2)
     # The system's compiler builds the C code, so it must also link.
     RUSTC=$rust/bin/rustc RUSTFLAGS="-C linker=cc" \
-        "$rust/bin/cargo" package --locked --quiet --allow-dirty --target-dir "$target" "${packages[@]/#/--package=}"
+        "$rust/bin/cargo" package --locked --quiet --allow-dirty --target-dir "$target" "${crates[@]/#/--package=}"
 )
-
-# Compares the stable Rust API with a revision: the argument, or else the last release.
-# The tool does not follow re-exports, so it also reads tidings-config, and
-# runtime/sdk/tidings/tests/sdk/reexports.rs covers the other re-exported types.
-semver() {
-    local baseline=${1:-} options status=0
-    # The tool would build all dependencies again for each crate and each revision.
-    local -x CARGO_BUILD_BUILD_DIR=$TEST_TOOLS/semver
-    if [ -z "$baseline" ] && ! baseline=$(git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null); then
-        # Before the first release, regenerating the fixtures also accepts changes to the API.
-        baseline=$(git log -1 --format=%H -- tests/fixtures/1/files.tar.gz) || return
-    fi
-    options=(--baseline-rev "$baseline")
-    # Only a new version number may allow a breaking change. For a pre-release the tool would skip all its checks.
-    if [ "$(git show "$baseline:Cargo.toml" | grep '^version = ')" = "$(grep '^version = ' Cargo.toml)" ]; then
-        options+=(--release-type minor)
-    fi
-    cargo semver-checks "${options[@]}" --package tidings --all-features || status=1
-    # The features of the bridges add no item, and would build the clients of all brokers.
-    cargo semver-checks "${options[@]}" --package tidings-bridges --package tidings-config --default-features || status=1
-    return $status
-}
