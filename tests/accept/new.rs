@@ -1,8 +1,13 @@
 //! `tidings new` in a checkout. `packaging/check.py` tries it with the built packages.
 
+mod git;
+mod packages;
+
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::process::Command;
+
+use tempfile::TempDir;
 
 use crate::harness::*;
 
@@ -10,6 +15,15 @@ fn new(folder: &Folder, words: &str) -> Command {
     let mut command = tidings(&format!("new {words}"));
     command.current_dir(folder.path());
     command
+}
+
+/// A folder with the binary in `bin`, as both a package and Cargo install it.
+fn installation() -> TempDir {
+    // A hard link needs the file system of the binary.
+    let folder = tempfile::tempdir_in(binary().parent().unwrap()).unwrap();
+    fs::create_dir(folder.path().join("bin")).unwrap();
+    fs::hard_link(binary(), folder.path().join("bin/tidings")).unwrap();
+    folder
 }
 
 /// Runs a line of the shell in the project `billing`, and returns its output.
@@ -40,12 +54,9 @@ fn an_existing_folder_and_wrong_names_are_refused() {
 /// A project must outlast the installation that made it.
 #[test]
 fn a_packed_library_is_copied_into_the_project() {
-    // A hard link needs the file system of the binary.
-    let package = tempfile::tempdir_in(binary().parent().unwrap()).unwrap();
+    let package = installation();
     let [bin, library] = ["bin", "share/tidings/rust/runtime"].map(|it| package.path().join(it));
-    fs::create_dir(&bin).unwrap();
     fs::create_dir_all(&library).unwrap();
-    fs::hard_link(binary(), bin.join("tidings")).unwrap();
     fs::write(library.join("file"), "packed").unwrap();
 
     let folder = Folder::new();
@@ -53,6 +64,15 @@ fn a_packed_library_is_copied_into_the_project() {
     command.args(["new", "billing", "--lang", "rust"]).current_dir(folder.path()).text();
     assert_eq!(text_of(folder.join("billing/vendor/runtime/file")), "packed");
     assert_contains(&text_of(folder.join("billing/Cargo.toml")), r#"path = "vendor/runtime/"#);
+}
+
+#[test]
+fn a_project_in_rust_starts_from_the_tested_versions() {
+    for flags in ["", "--thin"] {
+        let folder = Folder::new();
+        new(&folder, &format!("billing --lang rust {flags}")).text();
+        assert_contains(&text_of(folder.join("billing/Cargo.lock")), r#"name = "ractor""#);
+    }
 }
 
 #[test]

@@ -1,15 +1,19 @@
 //! `tidings new`: makes a folder with a service, its test and a project file.
-//!
-//! No registry has the libraries, so a project never asks one for `tidings`. It gets a copy of the library that was
-//! packed with this binary, or else the path of the checkout in which this binary was built.
 
-use std::path::{Path, PathBuf};
-use std::{env, fs, io};
+mod origin;
+
+use std::path::Path;
+use std::{fs, io};
 
 use clap::ValueEnum;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::shell_quote;
+
+use crate::command::new::origin::Origin;
+
+/// The tested versions of all crates. A project's first build keeps those that it needs, and drops the others.
+const CARGO_LOCK: &str = include_str!("../../../../../Cargo.lock");
 
 /// The length of the longest name. It leaves room for derived names, such as the name of the topic for timers.
 const NAME_BYTES_MAX: usize = 40;
@@ -43,8 +47,6 @@ struct Template {
     test: &'static str,
     /// The folder of a package that becomes `vendor`. `packaging/build.py` fills it.
     packed: &'static str,
-    library_in_project: &'static str,
-    library_in_checkout: &'static str,
 }
 
 macro_rules! files {
@@ -62,8 +64,6 @@ const RUST: Template = Template {
         "src/tests.rs"),
     test: "cargo test",
     packed: "share/tidings/rust",
-    library_in_project: "vendor/runtime/sdk/tidings",
-    library_in_checkout: "runtime/sdk/tidings",
 };
 
 /// The same service without the feature `server`.
@@ -78,8 +78,6 @@ const PYTHON: Template = Template {
         "pytest.ini", "service.py", "test_service.py"),
     test: "python3 -m venv .venv && .venv/bin/pip install -r requirements.txt && .venv/bin/pytest",
     packed: "share/tidings/python",
-    library_in_project: concat!("vendor/tidings-", env!("CARGO_PKG_VERSION"), "-py3-none-any.whl"),
-    library_in_checkout: "runtime/sdk/python",
 };
 
 /// A web app with PostgreSQL, which has its own README.
@@ -99,8 +97,6 @@ const TYPESCRIPT: Template = Template {
         "tsconfig.json", "main.mts", "service.mts", "service.test.mts"),
     test: "npm install && npm test",
     packed: "share/tidings/typescript",
-    library_in_project: concat!("vendor/tidings-", env!("CARGO_PKG_VERSION"), ".tgz"),
-    library_in_checkout: "runtime/sdk/typescript",
 };
 
 pub(crate) fn run(context: &Context, Args { name, lang, thin }: Args) -> Result<(), CliError> {
@@ -117,18 +113,26 @@ pub(crate) fn run(context: &Context, Args { name, lang, thin }: Args) -> Result<
         Language::Django => DJANGO,
         Language::Typescript => TYPESCRIPT,
     };
-    let packed = find_packed(&template);
-    let mut library = template.library_in_project.to_owned();
+    let origin = Origin::find(template.packed)?;
     let mut test = template.test.to_owned();
-    if packed.is_none() {
-        let checkout = find_checkout(&template)?;
-        library = checkout.join(template.library_in_checkout).display().to_string();
-        // npm compiles a linked library, but does not install its compiler.
-        if lang == Language::Typescript && !checkout.join("node_modules").exists() {
-            let checkout = shell_quote(&checkout.display().to_string());
-            test = format!("(cd {checkout} && npm install) && {test}");
-        }
+    // npm compiles a linked library, but does not install its compiler.
+    if let Origin::Checkout(checkout) = origin
+        && lang == Language::Typescript
+        && !checkout.join("node_modules").exists()
+    {
+        let checkout = shell_quote(&checkout.display().to_string());
+        test = format!("(cd {checkout} && npm install) && {test}");
     }
+    let placeholders = [
+        ("my-service", name.clone()),
+        ("{test}", test.clone()),
+        ("{origin}", origin.to_string()),
+        ("{cargo tidings}", origin.for_cargo("runtime/sdk/tidings")),
+        ("{cargo protobuf-build}", origin.for_cargo("runtime/base/protobuf-build")),
+        ("{pip testing}", origin.for_pip("testing")),
+        ("{pip django}", origin.for_pip("django")),
+        ("{npm}", origin.for_npm()),
+    ];
 
     let folder = Path::new(&name);
     let failed =
@@ -137,12 +141,17 @@ pub(crate) fn run(context: &Context, Args { name, lang, thin }: Args) -> Result<
     fs::create_dir(folder).map_err(failed)?;
     for (file, text) in template.files {
         let path = folder.join(file.trim_end_matches(".in"));
-        let text = text.replace("my-service", &name);
-        let text = text.replace("{library}", &library).replace("{test}", &test);
+        let mut text = (*text).to_owned();
+        for (placeholder, value) in &placeholders {
+            text = text.replace(placeholder, value);
+        }
         fs::create_dir_all(path.parent().unwrap_or(folder)).map_err(failed)?;
         fs::write(path, text).map_err(failed)?;
     }
-    if let Some(packed) = packed {
+    if lang == Language::Rust {
+        fs::write(folder.join("Cargo.lock"), CARGO_LOCK).map_err(failed)?;
+    }
+    if let Origin::Package(packed) = origin {
         copy(&packed, &folder.join("vendor")).map_err(failed)?;
     }
     context.output.hint(&format!(
@@ -164,22 +173,6 @@ fn parse_name(name: &str) -> Result<String, String> {
         return Err("this name is taken by the library".to_owned());
     }
     Ok(name.to_owned())
-}
-
-/// Finds the library of a template in the installed package. Each package has the binary in `bin`, beside `share`. The
-/// command on the `PATH` may be a link to it.
-fn find_packed(template: &Template) -> Option<PathBuf> {
-    let binary = env::current_exe().and_then(fs::canonicalize).ok()?;
-    Some(binary.parent()?.parent()?.join(template.packed)).filter(|folder| folder.is_dir())
-}
-
-fn find_checkout(template: &Template) -> Result<&'static Path, CliError> {
-    let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3);
-    let checkout = checkout.filter(|it| it.join(template.library_in_checkout).is_dir());
-    checkout.ok_or_else(|| CliError::Usage {
-        what: format!("the library is missing: this installation has no {}", template.packed),
-        help: "install the complete package, including its bin and share directories; or build tidings from a checkout",
-    })
 }
 
 fn copy(source: &Path, target: &Path) -> io::Result<()> {
