@@ -27,7 +27,7 @@ jobs:
       image: rust:1.95-bookworm
       options: --init --privileged --shm-size 2g
     steps:
-      # The semver check builds an earlier commit.
+      # The semver check and the part `upgrade` read earlier releases from the history.
       - uses: actions/checkout@v5
         with: { fetch-depth: 0 }
       - uses: mamba-org/setup-micromamba@v2
