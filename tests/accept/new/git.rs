@@ -158,7 +158,8 @@ fn cargo_chooses_only_the_tested_versions() {
 
 /// A home for Cargo with the user's settings and crates, so that the clone of a test stays out of the user's cache.
 fn cargo_home() -> Folder {
-    let own = PathBuf::from(env::var_os("CARGO_HOME").expect("Cargo sets it for a test"));
+    let default = env::home_dir().unwrap().join(".cargo");
+    let own = env::var_os("CARGO_HOME").map_or(default, PathBuf::from);
     let home = Folder::new();
     for name in ["config.toml", "registry"] {
         symlink(own.join(name), home.join(name)).unwrap();

@@ -20,7 +20,8 @@ fn the_root_package_is_the_typescript_library() {
     }
     let files = expected["files"].as_array_mut().unwrap();
     files.push(json!("package.json"));
-    for file in files {
+    // The root has its own licenses.
+    for file in files.iter_mut().filter(|file| **file != "LICENSE-*") {
         *file = json!(format!("{TYPESCRIPT}/{}", file.as_str().unwrap()));
     }
 
