@@ -28,8 +28,9 @@ exceeded: list[str] = []
 class User:
     """An empty folder, empty caches, and a PATH with the programs that are installed in `tools`."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, timeout: float = 300) -> None:
         self.folder = folder
+        self.timeout = timeout
         (folder / "tools").mkdir(parents=True)
         paths = [it for it in os.get_exec_path() if not has_any(it, "cargo", "rustc", "tidings")]
         # The languages may share their folder with a program that must be hidden.
@@ -44,7 +45,12 @@ class User:
     def shell(self, line: str, *args: Path) -> str:
         command = ["sh", "-c", line, "sh", *map(str, args)]
         ended = subprocess.run(
-            command, cwd=self.folder, env=self.env, capture_output=True, text=True, timeout=300
+            command,
+            cwd=self.folder,
+            env=self.env,
+            capture_output=True,
+            text=True,
+            timeout=self.timeout,
         )
         if ended.returncode != 0:
             sys.exit(f"`{line}` has failed:\n{ended.stdout}{ended.stderr}")
@@ -72,18 +78,19 @@ class User:
                 demo.terminate()
 
     def follow_readme(self, language: str) -> None:
+        """Tests and runs the new project `billing`."""
         with timed(f"from `tidings new --lang {language}` to a passing test"):
-            self.shell(f"tidings new billing --lang {language}")
             lines = (self.folder / "billing/README.md").read_text().splitlines()
             commands = [line for line in lines if line.startswith("    ")]
-            self.shell(f"cd billing && test -d vendor && {commands[0]}")
+            self.shell(f"cd billing && {commands[0]}")
         try:
             with timed("from `tidings up` to an event of that service"):
                 self.shell("tidings up --port 0 --project billing/tidings.project.toml")
-                self.shell(next(line for line in commands if "tidings publish" in line))
+                orders = [line for line in commands if "cents" in line]
+                self.shell(orders[0])
                 self.wait_for_event("totals")
         finally:
-            self.shell("tidings down")
+            self.shell("tidings down --wipe")
 
 
 def has_any(folder: str, *programs: str) -> bool:
@@ -118,13 +125,17 @@ def check(packages: Path, folder: Path) -> None:
     with timed("from the wheel to a running demo", DEMO_SECONDS_MAX):
         user.shell('PIPX_HOME=pipx/home PIPX_BIN_DIR=tools/bin pipx/bin/pipx install "$1"', wheel)
         user.run_demo()
+    user.shell("tidings new billing --lang python && test -d billing/vendor")
     user.follow_readme("python")
+    user.shell("ls billing/.venv/lib/*/site-packages/tidings-*/licenses/LICENSE-MIT")
 
     user = User(folder / "npm")
     with timed("from the npm package to a running demo", DEMO_SECONDS_MAX):
         user.shell('npm install --global --prefix tools "$1"', npm)
         user.run_demo()
+    user.shell("tidings new billing --lang typescript && test -d billing/vendor")
     user.follow_readme("typescript")
+    user.shell("ls billing/node_modules/tidings/LICENSE-MIT")
 
     user = User(folder / "archive")
     with timed("from the archive to a running demo", DEMO_SECONDS_MAX):
@@ -136,6 +147,7 @@ def check(packages: Path, folder: Path) -> None:
     if missing := {"ractor", "raft", "rdkafka", "object_store"} - crates:
         sys.exit(f"the bill of materials lacks {sorted(missing)}")
     user.shell("tidings new billing --lang rust && test -d billing/vendor")
+    user.shell("ls billing/Cargo.lock billing/vendor/runtime/sdk/tidings/LICENSE-MIT")
 
 
 def main() -> None:
