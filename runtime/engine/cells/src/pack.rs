@@ -6,7 +6,9 @@ use tidings_types::cell::{LogPlace, Serial};
 use tidings_types::codec;
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
-use tidings_types::layout::records::{Event, Records, RecordsBuilder};
+use tidings_types::layout::records::{
+    Event, FLAG_DEAD_LETTER, FLAG_REQUESTS, Records, RecordsBuilder, has_flag,
+};
 use tidings_types::layout::{headers, leb128};
 use tidings_types::name::TopicName;
 use tidings_types::offset::LogIndex;
@@ -44,6 +46,17 @@ pub struct Run {
 }
 
 impl Run {
+    /// Whether the headers of its events have today's layout. Release `c044f262` wrote requests and flags differently,
+    /// and its packs can still be at the broker after a migration. Their sender has converted copies to send instead.
+    pub(crate) fn has_known_layout(&self) -> bool {
+        if !has_flag(&self.section, FLAG_REQUESTS | FLAG_DEAD_LETTER) {
+            return true;
+        }
+        let Ok(records) = Records::parse(self.section.clone()) else { return false };
+        // The mark of the broker follows the reply address, so it is found only if that address was read correctly.
+        records.events().all(|event| event.is_ok_and(|event| event.is_from_broker()))
+    }
+
     /// Its events with their serials. `None` if it is malformed.
     pub(crate) fn events(&self) -> Option<Vec<(Serial, Event)>> {
         let records = Records::parse(self.section.clone()).ok()?;

@@ -21,7 +21,7 @@ use tidings_types::store::StoreWrite;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::broker::MESSAGE_BYTES_MAX;
-use crate::pack::Pack;
+use crate::pack::{Pack, Run};
 
 const MAGIC: [u8; 4] = *b"tdc\x01";
 const HEADER_BYTES: usize = 18;
@@ -242,6 +242,9 @@ impl Assembler {
         let Some(whole) = whole else { return Ok(None) };
         let message = (xxh3_64(&whole) == hash).then(|| codec::decode_shared(&whole).ok());
         match message.flatten().ok_or(BadFrame::Malformed)? {
+            Message::Pack(pack) if !pack.runs.iter().all(Run::has_known_layout) => {
+                Err(BadFrame::Malformed)
+            }
             // The admission compares its settings, and has the better explanation.
             message @ Message::Hello { .. } => Ok(Some(Envelope { from, message })),
             message if n_partitions == self.n_partitions => Ok(Some(Envelope { from, message })),

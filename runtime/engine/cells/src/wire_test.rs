@@ -2,9 +2,14 @@
 
 use bytes::Bytes;
 use tidings_types::cell::Cell;
+use tidings_types::event::NewEvent;
+use tidings_types::id::TopicId;
+use tidings_types::layout::headers::{self, ReplyAddress};
+use tidings_types::layout::records::single_event;
 
 use crate::broker::MESSAGE_BYTES_MAX;
-use crate::support_test::CELL;
+use crate::pack::{Outgoing, Pack, PackBuilder};
+use crate::support_test::{CELL, event, serial, topic_name};
 use crate::wire::{Assembler, BadFrame, Envelope, Message, WHOLE_BYTES_MAX, frames};
 
 fn reply(id: u64, n_bytes: usize) -> Message {
@@ -43,6 +48,32 @@ fn a_corrupted_or_cut_frame_is_refused() {
     *corrupted.last_mut().unwrap() ^= 1;
     for bad in (0..frame.len()).map(|end| frame.slice(..end)).chain([corrupted.into()]) {
         assert_eq!(Assembler::new(CELL).push(bad), Err(BadFrame::Malformed));
+    }
+}
+
+/// In the reply address of release `c044f262`, the lengths of the names came one byte earlier.
+#[test]
+fn a_pack_with_a_request_in_an_older_layout_is_refused() {
+    let push = |caller, is_old: bool| {
+        let address = ReplyAddress { group: "bank", caller, asked_ms: 1, ask: None };
+        let mut encoded = Vec::new();
+        headers::put_from_broker(&address.before(&[]), &mut encoded);
+        if is_old {
+            encoded.remove(16);
+        }
+        let plain = event(1, "ada", b"1");
+        let mut builder = PackBuilder::new(serial(1));
+        let topic = &topic_name(1);
+        builder.push(Outgoing { topic, serial: serial(1), is_direct: false, event: &plain });
+        let mut runs = builder.finish();
+        let request = NewEvent { headers: &encoded, ..plain.as_new() };
+        runs[0].section = single_event(TopicId::new(1), &request);
+        let pack = Pack { after: serial(0), through: serial(1), round: 0, runs };
+        Assembler::new(CELL).push(frames(CELL, &Message::Pack(pack)).unwrap().remove(0))
+    };
+    for caller in [None, Some("shop")] {
+        assert!(matches!(push(caller, false), Ok(Some(_))));
+        assert_eq!(push(caller, true), Err(BadFrame::Malformed));
     }
 }
 
