@@ -27,7 +27,7 @@ FEATURES = "--features=brokers,kafka-tls,s3"
 CRATE = ["--locked", "--package=tidings-cli", FEATURES]
 # These crates are large, and no event passes through them on its way to a user's service.
 COLD_CRATES = ["admin", "analytics", "api", "backup", "checker", "client", "devtools", "launcher"]
-COLD_CRATES += ["marketplace", "notifications", "orders", "users"]
+COLD_CRATES += ["marketplace", "migrate", "notifications", "orders", "users"]
 MACHINE = platform.machine()
 # A wheel with a manylinux tag may expect these libraries on every system.
 SYSTEM_LIBRARY = re.compile(r"(ld-linux.*|lib(c|m|dl|rt|pthread|gcc_s|z))\.so\.\d")

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 32] = [
+const LAYERS: [(&str, &str); 33] = [
     ("runtime/base/protobuf-build", "protobuf-build"),
     ("runtime/base/types", "tidings-types"),
     ("runtime/base/api", "tidings-api"),
@@ -37,6 +37,7 @@ const LAYERS: [(&str, &str); 32] = [
     ("runtime/sdk/registry", "tidings-registry"),
     ("runtime/sdk/bridges", "tidings-bridges"),
     ("runtime/tools/allocator", "tidings-allocator"),
+    ("runtime/tools/migrate", "tidings-migrate"),
     ("runtime/tools/checker", "tidings-checker"),
     ("runtime/tools/client", "tidings-client"),
     ("runtime/tools/launcher", "tidings-launcher"),

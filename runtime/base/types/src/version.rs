@@ -12,6 +12,8 @@ use thiserror::Error;
 /// The magic number of formats and handshakes that have no other. Development builds before tidings 0.1 lack it or have
 /// another one, so their numbers never pass for the versions of releases.
 pub const MAGIC: [u8; 4] = *b"TDG8";
+/// The magic number of release `c044f262`, whose backups `tidings migrate` converts.
+pub const MIGRATABLE_MAGIC: [u8; 4] = *b"TDGS";
 
 /// A number that rises with each release that changes a format or the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -66,7 +68,15 @@ pub enum UnknownVersion {
     )]
     Newer(u32),
     #[error(
-        "the data comes from a development build before tidings 0.1; use the program that wrote it"
+        "the data comes from a development build before tidings 0.1, which no release can convert; use the program \
+         that wrote it"
     )]
     Unreleased,
+    #[error(
+        "the data directory comes from release c044f262; start it with that release and run `tidings backup DIR`, then \
+         convert the backup with this release: `tidings migrate DIR --data NEW`"
+    )]
+    MigratableDirectory,
+    #[error("it comes from release c044f262, whose backups only `tidings migrate` reads")]
+    MigratableBackup,
 }

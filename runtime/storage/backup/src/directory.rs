@@ -55,6 +55,10 @@ impl BackupDirectory {
         Self { storage }
     }
 
+    pub fn storage(&self) -> &Arc<dyn Storage> {
+        &self.storage
+    }
+
     /// All backups, oldest first. It reads only their manifests.
     ///
     /// # Errors
@@ -158,12 +162,39 @@ impl BackupDirectory {
     }
 
     /// The manifest of a backup that was completed.
-    pub(crate) fn complete(&self, number: u32) -> Result<Manifest, BackupError> {
+    pub fn complete(&self, number: u32) -> Result<Manifest, BackupError> {
         match self.names()?.into_iter().rfind(|name| name.number == number) {
             Some(name) if name.is_complete => self.manifest(name),
             Some(_) => Err(BackupError::Interrupted { number }),
             None => Err(BackupError::NoSuchBackup { number }),
         }
+    }
+
+    /// The encoded state of a backup, in any format.
+    pub fn read_state_bytes(
+        &self,
+        number: u32,
+        manifest: &Manifest,
+    ) -> Result<Vec<u8>, BackupError> {
+        let file = format!("{STATES}/{}", manifest.state);
+        let bytes = self.read(number, &file)?;
+        if hash_text(&bytes) != manifest.state {
+            let why = "its checksum does not match its name".to_owned();
+            return Err(BackupError::Corrupted { number, file, why });
+        }
+        Ok(bytes)
+    }
+
+    /// Gives a complete backup another encoded state, and stores `manifest` with that state's name.
+    pub fn replace_state(
+        &self,
+        number: u32,
+        manifest: &mut Manifest,
+        state: &[u8],
+    ) -> Result<(), BackupError> {
+        self.write_state(state)?;
+        manifest.state = hash_text(state);
+        self.write_manifest(ManifestName { number, is_complete: true }, manifest)
     }
 
     /// The state of a backup, if the manifest has files for all its events.
@@ -174,10 +205,7 @@ impl BackupDirectory {
     ) -> Result<StateMachine, BackupError> {
         let file = format!("{STATES}/{}", manifest.state);
         let corrupted = |why: String| BackupError::Corrupted { number, file: file.clone(), why };
-        let bytes = self.read(number, &file)?;
-        if hash_text(&bytes) != manifest.state {
-            return Err(corrupted("its checksum does not match its name".to_owned()));
-        }
+        let bytes = self.read_state_bytes(number, manifest)?;
         let state = StateMachine::decode(&bytes).map_err(|error| match error {
             DecodeError::Version(unknown) => BackupError::Version { number, unknown },
             error => corrupted(error.to_string()),
@@ -196,11 +224,7 @@ impl BackupDirectory {
         }
     }
 
-    pub(crate) fn read_events(
-        &self,
-        number: u32,
-        name: ArchiveName,
-    ) -> Result<ArchiveFile, BackupError> {
+    pub fn read_events(&self, number: u32, name: ArchiveName) -> Result<ArchiveFile, BackupError> {
         let file = format!("{EVENTS}/{name}");
         let verified = ArchiveFile::verify(name, self.read(number, &file)?.into());
         verified.map_err(|malformed| BackupError::Corrupted {
@@ -210,7 +234,7 @@ impl BackupDirectory {
         })
     }
 
-    pub(crate) fn read_rows(&self, number: u32, name: RowsName) -> Result<WriteBatch, BackupError> {
+    pub fn read_rows(&self, number: u32, name: RowsName) -> Result<WriteBatch, BackupError> {
         let file = format!("{ROWS}/{name}");
         let corrupted =
             |why: &str| BackupError::Corrupted { number, file: file.clone(), why: why.to_owned() };
@@ -255,11 +279,7 @@ impl BackupDirectory {
     }
 
     /// Writes a file of rows, and returns its name. It trusts an existing file with the same name, unless `is_full`.
-    pub(crate) fn write_rows(
-        &self,
-        batch: &WriteBatch,
-        is_full: bool,
-    ) -> Result<RowsName, BackupError> {
+    pub fn write_rows(&self, batch: &WriteBatch, is_full: bool) -> Result<RowsName, BackupError> {
         let bytes = batch.encode();
         let name = RowsName::of(&bytes);
         if is_full || !self.has_rows(name) {
@@ -271,7 +291,7 @@ impl BackupDirectory {
         Ok(name)
     }
 
-    pub(crate) fn write_events(&self, file: &ArchiveFile) -> Result<(), BackupError> {
+    pub fn write_events(&self, file: &ArchiveFile) -> Result<(), BackupError> {
         self.write(EVENTS, &file.name().to_string(), file.bytes())
     }
 

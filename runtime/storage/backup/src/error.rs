@@ -27,6 +27,8 @@ pub enum BackupError {
     OtherCluster { found: String, asked: String },
     #[error("the export {file} cannot be read: {why}")]
     CorruptedExport { file: String, why: String },
+    #[error("the export {file} cannot be read: {unknown}")]
+    ExportVersion { file: String, unknown: UnknownVersion },
     #[error("the export {file} belongs to another cluster, {cluster}")]
     ForeignExport { file: String, cluster: String },
     #[error("an additional export directory contains no export or backup of cluster {cluster}")]

@@ -2,7 +2,7 @@
 //!
 //! They are in a folder with a lock of its own, so that an export need not wait for a running backup.
 
-use tidings_state_machine::Retractions;
+use tidings_state_machine::{DecodeError, Retractions};
 use tidings_types::offset::LogIndex;
 
 use crate::error::{BackupError, failed, invalid};
@@ -53,7 +53,12 @@ pub(crate) fn read_all(storage: &dyn Storage, folder: &str) -> Result<Vec<Export
         let file = path_of(folder, &name);
         let corrupted = |why: String| BackupError::CorruptedExport { file: file.clone(), why };
         let content = match storage.read(&file) {
-            Ok(Some(bytes)) => Retractions::decode(&bytes).map_err(|it| corrupted(it.to_string())),
+            Ok(Some(bytes)) => Retractions::decode(&bytes).map_err(|error| match error {
+                DecodeError::Version(unknown) => {
+                    BackupError::ExportVersion { file: file.clone(), unknown }
+                }
+                error => corrupted(error.to_string()),
+            }),
             // A newer export has just replaced it.
             Ok(None) => continue,
             Err(error) => Err(corrupted(error.to_string())),

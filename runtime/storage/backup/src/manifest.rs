@@ -15,36 +15,37 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::error::BackupError;
 use crate::summary::Summary;
 
+/// The description of one backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Manifest {
+pub struct Manifest {
     /// The cluster version of the state. The envelope stores it.
     #[serde(skip)]
     pub(crate) version: ClusterVersion,
-    pub(crate) cluster: String,
+    pub cluster: String,
     /// Identifies the entries of the state.
     pub(crate) mark: CommitMark,
     /// The last entry of the state. The archive files have no events of the erasures up to it.
-    pub(crate) applied: LogIndex,
+    pub applied: LogIndex,
     /// Wall time of the state, in milliseconds since 1970.
-    pub(crate) time_ms: u64,
+    pub time_ms: u64,
     pub(crate) summary: Summary,
     /// The name of the state's file.
     pub(crate) state: String,
     /// The names of the archive files.
-    pub(crate) events: Vec<String>,
+    pub events: Vec<String>,
     /// The last entry of the state that has written to the store.
     pub(crate) last_write: LogIndex,
     /// The entry after which the rows were read. Their files may have rows that later entries have deleted.
     pub(crate) rows_read_at: LogIndex,
     /// The names of the files of rows, in the order in which they are written to a store.
-    pub(crate) rows: Vec<String>,
+    pub rows: Vec<String>,
 }
 
 /// The name of a file with an encoded write batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct RowsName {
+pub struct RowsName {
     hash: u64,
-    pub(crate) n_bytes: u64,
+    pub n_bytes: u64,
 }
 
 impl RowsName {
@@ -119,11 +120,11 @@ impl Manifest {
         Ok(manifest)
     }
 
-    pub(crate) fn rows(&self) -> impl Iterator<Item = RowsName> {
+    pub fn rows(&self) -> impl Iterator<Item = RowsName> {
         self.rows.iter().filter_map(|name| RowsName::parse(name))
     }
 
-    pub(crate) fn files(&self) -> impl Iterator<Item = ArchiveName> {
+    pub fn files(&self) -> impl Iterator<Item = ArchiveName> {
         self.events.iter().filter_map(|name| name.parse().ok())
     }
 }

@@ -34,7 +34,7 @@ pub trait SeekableFile: Read + Seek {}
 impl<F: Read + Seek> SeekableFile for F {}
 
 /// The path of a file in a folder.
-pub(crate) fn path_of(folder: &str, name: &str) -> String {
+pub fn path_of(folder: &str, name: &str) -> String {
     if folder.is_empty() { name.to_owned() } else { format!("{folder}/{name}") }
 }
 

@@ -14,7 +14,7 @@ use crate::small_file;
 pub(crate) const FILE: &str = "CORRUPTED";
 
 /// The marker that lies next to IDENTITY while a restore fills the directory.
-pub(crate) const RESTORING: &str = "RESTORING";
+pub const RESTORING: &str = "RESTORING";
 
 /// Makes every later start refuse this directory. The node must be replaced by a node with a new
 /// id.

@@ -86,9 +86,7 @@ pub enum OpenError {
          Replace it by a node with a new id"
     )]
     MustBeReplaced { why: String },
-    #[error(
-        "a restore into this directory was interrupted; delete the directory, and restore again"
-    )]
+    #[error("a restore or migration into this directory was interrupted; run that command again")]
     RestoreInterrupted,
     #[error("a repair of the log was interrupted; start the node, which completes it")]
     RepairInterrupted,

@@ -27,7 +27,7 @@ use bytes::{BufMut, Bytes};
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::offset::{LogIndex, Position};
-use tidings_types::version::{ClusterVersion, MAGIC, UnknownVersion};
+use tidings_types::version::{ClusterVersion, MAGIC, MIGRATABLE_MAGIC, UnknownVersion};
 
 use crate::disk::Disk;
 use crate::error::OpenError;
@@ -39,7 +39,8 @@ pub(crate) const COPY: &str = "IDENTITY.copy";
 pub(crate) const FORMAT: u32 = 1;
 /// The magic numbers of development builds before tidings 0.1. Each must differ from [`MAGIC`] in at least two bits,
 /// or it would be corrected as bit rot.
-const UNRELEASED_MAGICS: [[u8; 4]; 5] = [*b"TIDN", *b"TDGS", *b"TDG1", *b"TDG4", *b"TDG7"];
+const UNRELEASED_MAGICS: [[u8; 4]; 6] =
+    [*b"TIDN", *b"TDG1", *b"TDG2", *b"TDG3", *b"TDG4", *b"TDG7"];
 
 /// Owner of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,6 +131,9 @@ impl IdentityFile {
         let corrupted = |why| OpenError::IrreparableFile { file: name.to_owned(), why };
         let (magic, rest) = bytes.split_first_chunk().ok_or(corrupted("too short"))?;
         let (crc, rest) = rest.split_first_chunk().ok_or(corrupted("too short"))?;
+        if *magic == MIGRATABLE_MAGIC {
+            return Err(UnknownVersion::MigratableDirectory.into());
+        }
         if UNRELEASED_MAGICS.contains(magic) {
             return Err(UnknownVersion::Unreleased.into());
         }

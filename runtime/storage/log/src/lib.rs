@@ -188,6 +188,7 @@ pub use archive_set::ArchiveSet;
 pub use block::{Block, DiskSpace, TailRead};
 pub use checkpoint::Checkpoint;
 pub use compaction::{Compactor, Horizons};
+pub use corruption_marker::RESTORING;
 pub use disk::{Disk, MemoryDisk, RealDisk};
 pub use entry::{HardState, LogEntry};
 pub use entry_spool::{EntrySpool, FetchedEntry};

@@ -609,7 +609,8 @@ fn lost_end_of_the_log_is_refused() {
 fn directory_of_a_development_build_is_refused() {
     let disk = MemoryDisk::new();
     log_over_segments(&disk, 1);
-    for (magic, version) in [(b"TIDN", 1), (b"TIDN", 16), (b"TDGS", 1), (b"TDG1", 1), (b"TDG4", 1)]
+    for (magic, version) in
+        [(b"TIDN", 1), (b"TIDN", 16), (b"TDG1", 1), (b"TDG2", 1), (b"TDG3", 1), (b"TDG4", 1)]
     {
         let mut rest = disk.bytes("IDENTITY").unwrap()[8..].to_vec();
         rest[0] = version;

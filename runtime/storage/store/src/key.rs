@@ -37,7 +37,7 @@ pub struct TableKey {
 
 impl TableKey {
     /// Splits a key that has the prefix of its table. `None` for the keys before and after all tables.
-    pub(crate) fn parse(full: &Bytes) -> Option<Self> {
+    pub fn parse(full: &Bytes) -> Option<Self> {
         let prefix = *full.first_chunk::<PREFIX_BYTES>()?;
         let [_, owner @ ..] = prefix;
         let group = GroupId::new(u32::from_be_bytes(owner));

@@ -178,12 +178,17 @@ impl WriteBatch {
         self.rows.get(key).cloned().or_else(|| self.deleted.contains(&key.bytes).then_some(None))
     }
 
+    /// The ranges of keys that it deletes before it writes its [rows](Self::rows).
+    pub fn deleted_ranges(&self) -> impl Iterator<Item = Range<&Bytes>> {
+        self.deleted.iter()
+    }
+
     pub(crate) const fn deleted(&self) -> &RangeSet {
         &self.deleted
     }
 
     /// Rows and tombstones, in the order of their keys.
-    pub(crate) fn rows(&self) -> impl DoubleEndedIterator<Item = (&Bytes, &Option<Bytes>)> {
+    pub fn rows(&self) -> impl DoubleEndedIterator<Item = (&Bytes, &Option<Bytes>)> {
         self.rows.iter().map(|(key, value)| (&key.bytes, value))
     }
 

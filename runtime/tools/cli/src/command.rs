@@ -23,6 +23,8 @@ mod restore;
 
 mod backup;
 
+mod migrate;
+
 #[cfg(feature = "postgres")]
 mod outbox;
 
@@ -236,6 +238,7 @@ pub(crate) enum Command {
     Schedule(schedule::Command),
     Erase(erase::Args),
     Backup(backup::Args),
+    Migrate(migrate::Args),
     /// Show cluster health and how to fix any problems
     Status(status::Args),
     #[cfg(feature = "devtools")]
@@ -287,6 +290,7 @@ impl Command {
             Self::Schedule(command) => wait_for(schedule::run(context, command)),
             Self::Erase(args) => wait_for(erase::run(context, args)),
             Self::Backup(args) => backup::run(context, args),
+            Self::Migrate(args) => migrate::run(context, args),
             Self::Status(args) => wait_for(status::run(context, args)),
             #[cfg(feature = "devtools")]
             Self::Verify(args) => verify::run(context, args),

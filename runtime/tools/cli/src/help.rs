@@ -8,7 +8,7 @@ const SECTIONS: [(&str, &[&str]); 7] = [
     ("Publish and read events", &["publish", "tail", "consume", "event", "schedule"]),
     ("Manage topics", &["topic", "schema", "bridge", "erase"]),
     ("Manage services", &["service", "workflow", "dead", "state"]),
-    ("Operate a cluster", &["node", "cell", "credential", "config", "backup"]),
+    ("Operate a cluster", &["node", "cell", "credential", "config", "backup", "migrate"]),
     ("Run a cluster on this machine", &["up", "down", "ps", "logs", "scale", "restart"]),
     ("Run chaos tests and benchmarks", &["chaos", "verify", "bench"]),
 ];

@@ -12,6 +12,7 @@ use tidings_config::load::Loaded;
 use tidings_link::cluster::LinkError;
 use tidings_log::OpenError;
 use tidings_node::lifecycle::StartError;
+use tidings_types::version::UnknownVersion;
 
 use crate::error::CliError;
 
@@ -90,6 +91,9 @@ pub fn not_started(error: Error) -> CliError {
             "T0108",
             "`tidings node add`, start the new node, then `tidings node replace NODE --with NEW`",
         ),
+        Error::Start(StartError::Open(OpenError::Version(UnknownVersion::MigratableDirectory))) => {
+            (ConfigError::EXIT, "T0108", "docs/operations/migrate.md has all steps, also for cells")
+        }
         Error::Start(error) if error.is_of_other_version() => {
             (ConfigError::EXIT, "T0108", "keep the directory, and start the release that wrote it")
         }

@@ -59,7 +59,10 @@ pub(crate) enum Refusal {
     OtherCluster(NodeId, NodeId),
     #[error("{0} and {1} have no version in common; update the older one")]
     NoCommonVersion(NodeId, NodeId),
-    #[error("{0} runs a development build from before tidings 0.1, which works with no release")]
+    #[error(
+        "{0} runs release c044f262 or a development build, which cannot share a cluster with this release; see \
+         `tidings migrate --help`"
+    )]
     Unreleased(NodeId),
     #[error("{0} and {1} have different replica.timeouts; all nodes need the same")]
     OtherTimeouts(NodeId, NodeId),

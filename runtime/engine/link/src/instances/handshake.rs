@@ -100,7 +100,8 @@ pub enum HandshakeError {
     )]
     Version { oldest: u16, newest: u16 },
     #[error(
-        "the node runs a development build from before tidings 0.1, which works with no release"
+        "the node runs release c044f262 or a development build; upgrade its cluster first, as `tidings migrate --help` \
+         describes"
     )]
     Unreleased,
     #[error("the other side sent an invalid message")]

@@ -21,7 +21,7 @@ use tidings_types::limits::{
 };
 use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
-use tidings_types::version::{ClusterVersion, MAGIC, UnknownVersion};
+use tidings_types::version::{ClusterVersion, MAGIC, MIGRATABLE_MAGIC, UnknownVersion};
 use tidings_types::{buffer, codec};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -125,6 +125,10 @@ impl DecodeError {
 /// An encoding that is too short for them is left to the decoder.
 pub(crate) fn check_version(bytes: &[u8]) -> Result<&[u8], UnknownVersion> {
     let Some((&magic, rest)) = bytes.split_first_chunk::<4>() else { return Ok(bytes) };
+    // A data directory with this magic number is rejected before its state is read.
+    if magic == MIGRATABLE_MAGIC {
+        return Err(UnknownVersion::MigratableBackup);
+    }
     if magic != MAGIC {
         return Err(UnknownVersion::Unreleased);
     }

@@ -31,10 +31,11 @@ use tidings_config::quantity::{parse_size, show_rounded_size};
 use tidings_types::id::{ClusterId, TopicId};
 use tidings_types::layout::entry::CommitMark;
 use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::version::UnknownVersion;
 use tokio::runtime::Runtime;
 
 use crate::command::backup_location::{Access, KeyFlag};
-use crate::command::backup_text::{failure, summary_text, with_bar};
+use crate::command::backup_text::{failure, migrate_help, summary_text, with_bar};
 use crate::command::restore;
 
 /// The time for which a request is repeated, so that a backup outlasts an election, a repair or the restart of a node.
@@ -184,6 +185,7 @@ fn list(context: &Context, dir: &Path, key: &KeyFlag, is_check: bool) -> Result<
     } else {
         backups.list()
     };
+    let mut version_help = "keep that backup; the release that wrote it can read it".to_owned();
     let row = |Listed { number: backup, content }| match content {
         Ok((time_ms, summary)) => {
             let state = if is_check { "intact" } else { "complete" };
@@ -198,7 +200,12 @@ fn list(context: &Context, dir: &Path, key: &KeyFlag, is_check: bool) -> Result<
         Err(error) => {
             let state = match error {
                 BackupError::Interrupted { .. } => "interrupted",
-                BackupError::Version { .. } => "other_version",
+                BackupError::Version { unknown, .. } => {
+                    if unknown == UnknownVersion::MigratableBackup {
+                        version_help = migrate_help(dir);
+                    }
+                    "other_version"
+                }
                 BackupError::Io { .. } => "unreadable",
                 _ => "corrupted",
             };
@@ -225,7 +232,7 @@ fn list(context: &Context, dir: &Path, key: &KeyFlag, is_check: bool) -> Result<
             "copy the file back from another copy of the directory, or run a backup with --full",
         ),
         ("unreadable", "check the disk, or the bucket's connection and permissions"),
-        ("other_version", "keep that backup; the release that wrote it can read it"),
+        ("other_version", &version_help),
     ] {
         let errors: Vec<_> = rows
             .iter()

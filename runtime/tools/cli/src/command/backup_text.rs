@@ -4,9 +4,10 @@ use std::path::Path;
 
 use tidings_backup::{BackupError, Progress, Summary};
 use tidings_command::error::CliError;
-use tidings_command::output::{Output, count_noun};
+use tidings_command::output::{Output, count_noun, shell_quote};
 use tidings_command::progress;
 use tidings_config::quantity::show_rounded_size;
+use tidings_types::version::UnknownVersion;
 
 /// The content of a backup or a survivor in one line.
 pub(crate) fn summary_text(summary: &Summary) -> String {
@@ -43,9 +44,17 @@ pub(crate) fn with_bar<T>(output: &Output, work: impl FnOnce(Progress<'_>) -> T)
     result
 }
 
+/// What to type for a directory with the backups of an earlier release.
+pub(crate) fn migrate_help(dir: &Path) -> String {
+    format!("run `tidings migrate {} --data NEW`", shell_quote(&dir.display().to_string()))
+}
+
 /// The error for work on this directory.
 pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
+    let migrate = migrate_help(dir);
     let help = match error {
+        BackupError::Version { unknown: UnknownVersion::MigratableBackup, .. }
+        | BackupError::ExportVersion { unknown: UnknownVersion::MigratableBackup, .. } => &migrate,
         BackupError::NoBackup => "pass a directory written by `tidings backup`",
         BackupError::NoSuchBackup { .. } | BackupError::Interrupted { .. } => {
             "`tidings backup ls DIR` lists the backups"
@@ -97,6 +106,7 @@ pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
             "check the credentials, the region and the endpoint in the AWS_ variables; earlier backups are unchanged"
         }
         BackupError::Version { .. }
+        | BackupError::ExportVersion { .. }
         | BackupError::EmptyLog
         | BackupError::Open(_)
         | BackupError::Io { .. } => "no earlier backup and no existing data directory was changed",

@@ -1,63 +1,100 @@
-//! The data directory that `backup restore` and `node recover` fill.
+//! The data directory that `backup restore`, `node recover` and `migrate` fill.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{self, Path};
 use std::sync::Arc;
 
 use tidings_backup::{BackupError, NewNode, Progress, Summary};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{count_noun, shell_quote};
-use tidings_log::{LogOptions, OpenError, RealDisk};
+use tidings_log::{LogOptions, OpenError, RESTORING, RealDisk, small_file};
 use tidings_types::id::ClusterId;
 use tidings_types::seam::millis;
 
-use crate::command::backup_text::{failure, with_bar};
+use crate::command::backup_text::{self, with_bar};
 
 /// Entries that an otherwise empty directory may have: a new volume has the first, and a failed attempt leaves the second.
 const HARMLESS: [&str; 2] = ["lost+found", "LOCK"];
 
 /// Lets `fill` turn an empty directory into the directory of a new cluster's only node, and returns the id of that
-/// cluster. If that fails, the directory is emptied again. `source` is the directory that `fill` reads. Without
-/// `cluster`, the id is random.
+/// cluster. What an interrupted or failed attempt has written is removed. `source` is the directory that `fill` reads.
+/// Without `cluster`, the id is random.
 pub(crate) fn create<T>(
     context: &Context,
     source: &Path,
     dir: &Path,
     cluster: Option<ClusterId>,
-    fill: impl FnOnce(NewNode, Progress<'_>) -> Result<T, BackupError>,
+    fill: impl FnOnce(NewNode, Progress<'_>) -> Result<T, CliError>,
 ) -> Result<(ClusterId, T), CliError> {
-    if !entries(dir)?.is_empty() {
-        return Err(CliError::Usage {
-            what: format!("{} is not empty; nothing was changed", dir.display()),
-            help: "choose a new directory, or move this one away: it may contain events that exist nowhere else",
-        });
-    }
+    check_unused(source, dir)?;
     let node = context.load()?.config.node.id;
-    let disk = Arc::new(RealDisk::open(dir).map_err(|error| failure(dir, &error.into()))?);
+    let disk = RealDisk::open(dir).map_err(|error| backup_text::failure(dir, &error.into()))?;
+    // Another attempt may have held the lock, and finished since the first check.
+    check_unused(source, dir)?;
+    empty(dir)?;
+
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(std::io::Error::from)?;
     let cluster = cluster.unwrap_or(ClusterId::new(random));
     let wall_ms = std::time::UNIX_EPOCH.elapsed().map_or(0, millis);
-    let new = NewNode { disk, cluster, node, options: LogOptions::default(), wall_ms };
-    with_bar(&context.output, |progress| fill(new, progress))
-        .map(|filled| (cluster, filled))
-        .map_err(|error| {
-            // The marker goes last: whatever cannot be removed, no node starts from the rest.
-            let mut written = entries(dir).unwrap_or_default();
-            written.sort_by_key(|name| name == "RESTORING");
-            let _ = written
-                .iter()
-                .map(|name| dir.join(name))
-                .try_for_each(|path| fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)));
-            let is_of_new = matches!(
-                error,
-                BackupError::Open(OpenError::Io { .. } | OpenError::NotEnoughSpace { .. })
-            );
-            failure(if is_of_new { dir } else { source }, &error)
-        })
+    let disk = Arc::new(disk);
+    let new =
+        NewNode { disk: disk.clone(), cluster, node, options: LogOptions::default(), wall_ms };
+    match with_bar(&context.output, |progress| fill(new, progress)) {
+        Ok(filled) => Ok((cluster, filled)),
+        Err(error) => {
+            // The first error matters more, and the next attempt removes the rest.
+            let _ = empty(dir);
+            Err(error)
+        }
+    }
+}
+
+/// The error for a failed attempt, which names the directory that caused it.
+pub(crate) fn failure(source: &Path, dir: &Path, error: &BackupError) -> CliError {
+    let is_of_new =
+        matches!(error, BackupError::Open(OpenError::Io { .. } | OpenError::NotEnoughSpace { .. }));
+    backup_text::failure(if is_of_new { dir } else { source }, error)
+}
+
+pub(crate) fn is_within(inner: &Path, outer: &Path) -> bool {
+    let inner = path::absolute(inner).unwrap_or_default();
+    let existing = inner.ancestors().find_map(|path| path.canonicalize().ok());
+    existing.zip(outer.canonicalize().ok()).is_some_and(|(inner, outer)| inner.starts_with(outer))
+}
+
+/// Checks that a directory is empty, or has only the output of an interrupted attempt, which no node has used.
+fn check_unused(source: &Path, dir: &Path) -> Result<(), CliError> {
+    let names = entries(dir)?;
+    let is_interrupted = names.iter().any(|name| is_marker(name)) && !is_within(source, dir);
+    if names.is_empty() || is_interrupted {
+        return Ok(());
+    }
+    Err(CliError::Usage {
+        what: format!("{} is not empty; nothing was changed", dir.display()),
+        help: "choose a new directory, or move this one away: it may contain events that exist nowhere else",
+    })
+}
+
+fn empty(dir: &Path) -> Result<(), CliError> {
+    let mut names = entries(dir)?;
+    // The marker goes last: whatever cannot be removed, no node starts from the rest.
+    names.sort_by_key(|name| is_marker(name));
+    for name in names {
+        let path = dir.join(name);
+        if let Err(error) = fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)) {
+            return Err(CliError::File { path, reason: error.to_string() });
+        }
+    }
+    Ok(())
+}
+
+/// Whether this is the first file that an attempt writes and the last that it removes, or that file's temporary name.
+fn is_marker(name: &OsStr) -> bool {
+    name.to_str().is_some_and(|name| small_file::final_name(name).unwrap_or(name) == RESTORING)
 }
 
 fn entries(dir: &Path) -> Result<Vec<OsString>, CliError> {

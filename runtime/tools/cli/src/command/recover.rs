@@ -1,7 +1,7 @@
 //! `tidings node recover`: makes a new cluster from the data directory of one surviving node.
 
 use std::collections::BTreeMap;
-use std::path::{self, Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde_json::json;
@@ -47,7 +47,7 @@ pub(crate) fn run(
         .and_then(|disk| Survivor::open(Arc::new(disk)));
     let survivor = opened.map_err(|error| failure(&dir, &error))?;
     let data = data.filter(|_| !dry_run);
-    if data.as_ref().is_some_and(|data| is_within(data, &dir)) {
+    if data.as_ref().is_some_and(|data| new_directory::is_within(data, &dir)) {
         let what =
             "the new directory is inside the survivor's directory, which must stay unchanged"
                 .to_owned();
@@ -56,7 +56,9 @@ pub(crate) fn run(
     let others = retracted::open_others(&exports, &dir, &key)?;
     let recover = |data| {
         new_directory::create(context, &dir, data, None, |new, progress| {
-            survivor.recover(&others, new, progress)
+            survivor
+                .recover(&others, new, progress)
+                .map_err(|error| new_directory::failure(&dir, data, &error))
         })
     };
     let (cluster, retracted) = data.as_deref().map(recover).transpose()?.unzip();
@@ -91,12 +93,6 @@ pub(crate) fn run(
         }
     }
     Ok(())
-}
-
-fn is_within(inner: &Path, outer: &Path) -> bool {
-    let inner = path::absolute(inner).unwrap_or_default();
-    let existing = inner.ancestors().find_map(|path| path.canonicalize().ok());
-    existing.zip(outer.canonicalize().ok()).is_some_and(|(inner, outer)| inner.starts_with(outer))
 }
 
 fn describe(survivor: &Survivor, ends: &BTreeMap<String, u64>) -> String {
