@@ -87,6 +87,7 @@ in_each_language!("acceptance", shared:
 
 in_each_language!("acceptance", workflows:
     a_run_continues_in_another_language,
+    a_newer_entry_stops_only_its_key,
 );
 
 in_each_language!("acceptance", workflow_chaos:

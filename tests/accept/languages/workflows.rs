@@ -318,3 +318,60 @@ pub(super) fn a_run_continues_in_another_language(language: Language) {
     assert_eq!(run.calls(), ["a", "b", "f"]);
     assert_eq!(run.next().result(), json!(["2"]));
 }
+
+/// A library that is rolled back must leave the entries of a newer one alone.
+pub(super) fn a_newer_entry_stops_only_its_key(language: Language) {
+    // Each map is also the key that gets newer entries in it.
+    const MAPS: &[&str] = &["tidings.journal", "tidings.signals"];
+    let it = &Deployment::on_one_node(language);
+    let [mut process] = it.start(["scripted"]);
+    let ops = "big a 9000, receive b 0 go, step c";
+    let runs: Vec<_> = MAPS.iter().map(|key| Script::new(it, key).start(ops)).collect();
+    for run in &runs {
+        run.signal("buffered");
+    }
+    it.wait_until_settled(SERVICE);
+    assert!(process.terminate().success());
+    for run in &runs {
+        raise_entry_versions(run, run.key);
+    }
+    let stored = || runs.iter().map(|run| entries(run, run.key)).collect::<Vec<_>>();
+    let before = stored();
+
+    let _process = it.start(["scripted"]);
+    for run in &runs {
+        run.signal("go");
+    }
+    it.wait_for_group(SERVICE, |group| group["keyed_state"]["unreadable"]["keys"] == MAPS.len());
+    assert_eq!(Script::new(it, "bystander").start("step a").result(), json!(["a"]));
+    let error = it.get("/v1/services/scripts")["keyed_state"]["unreadable"]["error"].to_string();
+    assert_contains(&error, "has version 2");
+    assert_contains(&error, "upgrade the tidings library");
+    assert_eq!(stored(), before);
+    for run in &runs {
+        assert_eq!(run.calls(), ["a"], "{}", run.key);
+    }
+}
+
+fn entries(run: &Script<'_>, map: &str) -> Value {
+    let query = json!({"key": run.key, "map": map});
+    run.it.post("/v1/services/scripts/state/entries", &query)["entries"].take()
+}
+
+/// Stores a map's entries again with version 2, as a newer library would.
+fn raise_entry_versions(run: &Script<'_>, map: &str) {
+    let mut set = json!({});
+    for entry in entries(run, map).as_array().unwrap() {
+        set[entry["name"].as_str().unwrap()] = entry["value"].clone();
+    }
+    run.it.publish(SERVICE, [run.event("add", "")]);
+    let plan =
+        json!({"state_version": 1, "handlers": [{"topic": SERVICE, "type": "script.add.v1"}]});
+    let token = eventually(PATIENCE, || {
+        let grant = run.it.post("/v1/services/scripts/lease", &json!({"plan": plan}));
+        grant["events"][0].get("token").cloned().ok_or(grant)
+    });
+    let ack = json!({"token": token, "outcome": "ack", "maps": {map: {"version": 2, "set": set}}});
+    run.it.post("/v1/services/scripts/report", &json!({"outcomes": [ack]}));
+    becomes(PATIENCE, json!(2), || entries(run, map)[0]["version"].take());
+}

@@ -8,10 +8,10 @@ use tidings_types::layout::entries::MapEntry;
 
 use crate::active_steps::forbid_in_step;
 use crate::failure::Failure;
+use crate::map::Map;
 use crate::map::name::{AsName, Name, NamePrefix};
 use crate::map::range::{MapRange, NameBounds};
 use crate::map::raw::RawMap;
-use crate::map::{Map, UnreadableEntry};
 use crate::stored::Encoded;
 
 /// One of the current key's maps, from [`StateCx::map`](crate::cx::StateCx::map).
@@ -121,7 +121,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
     async fn scan(self, range: NameRange) -> Result<Vec<(K, V)>, Failure> {
         let entries = self.raw.scan(range).await?;
         let decode = |(name, entry): (String, MapEntry)| {
-            let parsed = self.map.parse_name(&name).map_err(|error| self.unreadable(error))?;
+            let parsed = self.map.parse_name(&name).map_err(|error| self.raw.unreadable(error))?;
             Ok((parsed, self.load(name, &entry)?))
         };
         entries.into_iter().map(decode).collect()
@@ -129,7 +129,7 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
 
     /// Decodes an entry, and notes its unknown fields for [`insert`](Self::insert).
     fn load(&self, name: String, entry: &MapEntry) -> Result<V, Failure> {
-        let mut loaded = self.map.load(&name, entry).map_err(|error| self.unreadable(error))?;
+        let mut loaded = self.map.load(&name, entry).map_err(|error| self.raw.unreadable(error))?;
         let unknown = std::mem::take(&mut loaded.unknown);
         if !unknown.is_empty() {
             self.raw.entries.with(|work| {
@@ -138,14 +138,6 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> MapHandle<K, V> 
             });
         }
         Ok(loaded.into_value())
-    }
-
-    fn unreadable(&self, error: UnreadableEntry) -> Failure {
-        let failure = Failure::unavailable(error.to_string());
-        self.raw.entries.with(|work| {
-            work.problems.unreadable.get_or_insert(error);
-        });
-        failure
     }
 }
 

@@ -6,11 +6,16 @@ use bytes::Bytes;
 use tidings_actors::cluster::{EntryQuery, EntrySelection};
 use tidings_core::worker_batches::entry_view::{EntryView, Lookup, NameRange, Scan, StoredPage};
 use tidings_types::layout::entries::MapEntry;
+use tidings_types::workflow::is_reserved;
 
 use crate::context::ServiceContext;
 use crate::failure::{Failure, Handled};
+use crate::map::UnreadableEntry;
 use crate::map::call::CallEntries;
 use crate::map::reading::{selection_of, take_page};
+
+/// The version of the entries in which workflows store their runs.
+pub(crate) const WORKFLOW_ENTRY_VERSION: u32 = 1;
 
 /// Reads a map's stored entries, with the writes of the running batch laid over them.
 #[derive(Clone, Debug)]
@@ -55,6 +60,31 @@ impl RawMap {
         Ok(scan.into_entries())
     }
 
+    /// Makes the key wait, even if the handler swallows the returned failure.
+    pub(super) fn unreadable(&self, error: UnreadableEntry) -> Failure {
+        let failure = Failure::unavailable(error.to_string());
+        self.entries.with(|work| {
+            work.problems.unreadable.get_or_insert(error);
+        });
+        failure
+    }
+
+    /// Rejects a workflow entry that a newer library has written.
+    fn check_versions(&self, page: StoredPage) -> Handled<StoredPage> {
+        for (name, entry) in &page.entries {
+            if entry.version > WORKFLOW_ENTRY_VERSION && is_reserved(self.name) {
+                let reason = format!(
+                    "it has version {}, but this library reads workflow entries only up to version \
+                     {WORKFLOW_ENTRY_VERSION}; upgrade the tidings library in this service",
+                    entry.version
+                );
+                let error = UnreadableEntry { map: self.name, name: name.clone(), reason };
+                return Err(self.unreadable(error));
+            }
+        }
+        Ok(page)
+    }
+
     fn view<T>(&self, look: impl FnOnce(&mut EntryView) -> T) -> T {
         self.entries.with(|work| look(&mut work.view))
     }
@@ -69,7 +99,7 @@ impl RawMap {
             with_state: false,
         };
         match self.context.publisher().handle.read_entries(query).await {
-            Ok(mut reading) => Ok(take_page(&mut reading)),
+            Ok(mut reading) => self.check_versions(take_page(&mut reading)),
             Err(error) => {
                 let reason = format!("the map {} cannot be read: {error}", self.name);
                 self.entries.with(|work| {

@@ -10,7 +10,7 @@ use tidings_types::layout::entries::MapEntry;
 use tidings_types::workflow::padded;
 
 use crate::failure::{Failure, Handled};
-use crate::map::raw::RawMap;
+use crate::map::raw::{RawMap, WORKFLOW_ENTRY_VERSION};
 
 /// The entries that a [`Cursor`] holds in memory.
 const CURSOR_ENTRIES: usize = 64;
@@ -102,7 +102,7 @@ pub(super) fn json_text(value: &impl Serialize) -> String {
 }
 
 pub(super) fn encode(value: &impl Serialize) -> MapEntry {
-    MapEntry { version: 1, json: json_text(value).into() }
+    MapEntry { version: WORKFLOW_ENTRY_VERSION, json: json_text(value).into() }
 }
 
 pub(super) fn decode<T: DeserializeOwned>(name: &str, entry: &MapEntry) -> Handled<T> {

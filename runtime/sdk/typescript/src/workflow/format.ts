@@ -3,6 +3,7 @@
 import type { Json } from "../json.js";
 import { sha256 } from "../step-values.js";
 
+export const ENTRY_VERSION = 1;
 export const OPEN_RUN_ENTRY = "run";
 
 export const WAKE_TIMER = "tidings.wake";

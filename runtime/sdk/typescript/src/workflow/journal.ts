@@ -8,6 +8,7 @@ import type { StoredStep } from "../protocol.js";
 import { Writes } from "../writes.js";
 import {
   CHUNK_BYTES,
+  ENTRY_VERSION,
   INLINE_TOTAL_BYTES_MAX,
   INLINE_VALUE_BYTES_MAX,
   JOURNAL_BYTES_MAX,
@@ -168,7 +169,8 @@ export class RunJournal {
     let nLeft = SLICE_BYTES;
     for (const [name, value] of unstored) {
       nLeft -= costOf(value);
-      if (nLeft >= 0) cx.checkpoint.set(JOURNAL.name, name, { name, version: 1, value });
+      if (nLeft >= 0)
+        cx.checkpoint.set(JOURNAL.name, name, { name, version: ENTRY_VERSION, value });
     }
   }
 

@@ -11,6 +11,7 @@ import { deadlineOf } from "../ticket.js";
 import { Writes } from "../writes.js";
 import {
   CANCEL_TIMER_PREFIX,
+  ENTRY_VERSION,
   EXPIRY_TIMER,
   type Expiry,
   OPEN_RUN_ENTRY,
@@ -155,7 +156,11 @@ export class RunStore {
       if (!run || run.cancellation || nBytes > SLICE_BYTES) continue;
       const name = token(run.id);
       const value = RUNS.codec.encode({ ...run, cancellation: "requested" }, []);
-      (cx.checkpoint ??= new Writes()).set(RUNS.name, name, { name, version: 1, value });
+      (cx.checkpoint ??= new Writes()).set(RUNS.name, name, {
+        name,
+        version: ENTRY_VERSION,
+        value,
+      });
       nBytes += utf8Length(stringify(value)) + utf8Length(cx.key) + ENTRY_OVERHEAD_BYTES;
     }
     if (cx.checkpoint) return;
@@ -340,12 +345,18 @@ export class RunStore {
   }
 }
 
-/** Its values need no validation, and keep the fields that a newer library has written. */
+/** Its values need no validation, and keep the fields that a newer library has added without raising the version. */
 function reservedMap<Value>(name: string): MapType<string, Value> {
   return new MapType<string, Value>(name, "string", {
-    version: 1,
-    // The JSON may belong to an earlier ack that is not sent yet.
-    decode: (_, json) => ({ state: copy(json) as Value, unchanged: json, unknown: [] }),
+    version: ENTRY_VERSION,
+    decode: (version, json) => {
+      if (version > ENTRY_VERSION)
+        throw new Error(
+          `it has version ${version}, but this library reads workflow entries only up to version ${ENTRY_VERSION}; upgrade the tidings library in this service`,
+        );
+      // The JSON may belong to an earlier ack that is not sent yet.
+      return { state: copy(json) as Value, unchanged: json, unknown: [] };
+    },
     encode: (value) => value as Json,
   });
 }

@@ -63,12 +63,12 @@ class Draft:
 
     async def get(self, map: str, name: str, kind: type[_Value]) -> _Value | None:
         with self.cx._reading():
-            entries = await self._entries(map).get([name])
+            entries = _check_versions(map, await self._entries(map).get([name]))
         return self.decode(entries[0], kind) if entries else None
 
     async def range(self, map: str, query: EntryQuery) -> list[Entry]:
         with self.cx._reading():
-            return await self._entries(map).range(query)
+            return _check_versions(map, await self._entries(map).range(query))
 
     async def items(
         self, map: str, kind: type[_Value], limit: int | None = None
@@ -163,3 +163,15 @@ class Draft:
         cx = self.cx
         reader = cx._reader(is_blocking=running_loop() is None)
         return await reader._read_entries(cx.service, cx.key, map, query, cx._read_timeout())
+
+
+def _check_versions(map: str, entries: list[Entry]) -> list[Entry]:
+    """Raises `UnreadableState` for an entry that a newer library has written."""
+    for entry in entries:
+        if entry.version > _VERSION:
+            raise UnreadableState(
+                f"the entry {entry.name!r} of the map {map} has version {entry.version}, but this "
+                f"library reads workflow entries only up to version {_VERSION}; "
+                "upgrade the tidings library in this service"
+            )
+    return entries
