@@ -1,6 +1,7 @@
 //! The promises of `docs/operations/upgrade.md`: with the data of earlier releases, and with a trial of the next release.
 
 pub(crate) mod fixtures;
+mod open_work;
 pub(crate) mod slow;
 
 use std::path::PathBuf;

@@ -1,6 +1,7 @@
 //! The data directories and backups that earlier releases have written with `tests/fixtures/make.py`.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::process::Command;
 
 use serde_json::{Value, json};
@@ -17,32 +18,48 @@ fn the_data_and_the_backups_of_all_versions_are_read() {
 /// The answers of a node, by their paths.
 type Answers = BTreeMap<String, Value>;
 
-/// The files of one cluster version, unpacked.
+/// The files of one folder in `tests/fixtures`, unpacked.
 pub(crate) struct Fixture {
-    version: u16,
+    source: PathBuf,
     pub(crate) folder: Folder,
 }
 
 impl Fixture {
+    /// The fixtures that a node opens without a migration: one for each cluster version.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        (ClusterVersion::FIRST.get()..=ClusterVersion::NEWEST.get()).map(|version| {
-            let folder = Folder::new();
-            let files = in_repository(&format!("tests/fixtures/{version}/files.tar.gz"));
-            Command::new("tar").arg("-xzf").arg(files).current_dir(folder.path()).text();
-            Self { version, folder }
-        })
+        let versions = ClusterVersion::FIRST.get()..=ClusterVersion::NEWEST.get();
+        versions.map(|version| Self::named(&version.to_string()))
+    }
+
+    pub(crate) fn named(name: &str) -> Self {
+        Self::with_archive(name, "files.tar.gz")
+    }
+
+    pub(super) fn with_archive(name: &str, archive: &str) -> Self {
+        let source = in_repository("tests/fixtures").join(name);
+        let fixture = Self { source, folder: Folder::new() };
+        fixture.unpack(archive);
+        fixture
+    }
+
+    pub(super) fn unpack(&self, archive: &str) {
+        let mut tar = Command::new("tar");
+        tar.arg("-xzf").arg(self.source.join(archive)).current_dir(self.folder.path()).text();
+    }
+
+    pub(super) fn json(&self, file: &str) -> Value {
+        serde_json::from_str(&text_of(self.source.join(file))).unwrap()
     }
 
     /// The node gives the answers that the writer of the fixture has kept in this file.
     pub(crate) fn assert_answers(&self, node: &Node, file: &str) {
-        let file = in_repository(&format!("tests/fixtures/{}/{file}", self.version));
-        let answers: Answers = serde_json::from_str(&text_of(file)).unwrap();
+        let answers: Answers = serde_json::from_value(self.json(file)).unwrap();
         for (path, answer) in &answers {
             assert_includes(&node.json(path), answer, path);
         }
     }
 
-    fn serve(&self, data: &str, command: Command) -> Node {
+    pub(crate) fn serve(&self, data: &str, command: Command) -> Node {
         let mut node = Node::new();
         node.data = self.folder.join(data);
         node.start(command);
@@ -74,7 +91,7 @@ pub(super) fn check_all(program: impl Fn(&str) -> Command) {
 }
 
 /// The node continues the work of the release that has written its data.
-fn check(node: &Node, secret: &str) {
+pub(crate) fn check(node: &Node, secret: &str) {
     let mut whoami = node.command("-o json credential whoami --token-file");
     assert_eq!(whoami.arg(node.folder.write("secret", secret)).json()["name"], "logged");
     for prefix in ["archived", "logged"] {
@@ -140,7 +157,7 @@ fn check_jobs(node: &Node, prefix: &str) {
 }
 
 /// A newer release may answer with further fields.
-fn assert_includes(found: &Value, expected: &Value, place: &str) {
+pub(crate) fn assert_includes(found: &Value, expected: &Value, place: &str) {
     match (found, expected) {
         (Value::Object(_), Value::Object(fields)) => {
             for (name, value) in fields {
