@@ -1,6 +1,7 @@
 //! The promises of `docs/operations/upgrade.md`: with the data of earlier releases, and with a trial of the next release.
 
 pub(crate) mod fixtures;
+pub(crate) mod migrate;
 mod open_work;
 pub(crate) mod slow;
 

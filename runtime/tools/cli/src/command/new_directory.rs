@@ -43,14 +43,14 @@ pub(crate) fn create<T>(
     let disk = Arc::new(disk);
     let new =
         NewNode { disk: disk.clone(), cluster, node, options: LogOptions::default(), wall_ms };
-    match with_bar(&context.output, |progress| fill(new, progress)) {
-        Ok(filled) => Ok((cluster, filled)),
-        Err(error) => {
-            // The first error matters more, and the next attempt removes the rest.
-            let _ = empty(dir);
-            Err(error)
-        }
+    let filled = with_bar(&context.output, |progress| fill(new, progress));
+    if filled.is_err() {
+        // The first error matters more, and the next attempt removes the rest.
+        let _ = empty(dir);
     }
+    // Its lock has kept other attempts out until now.
+    drop(disk);
+    Ok((cluster, filled?))
 }
 
 /// The error for a failed attempt, which names the directory that caused it.
