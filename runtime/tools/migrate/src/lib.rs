@@ -60,7 +60,13 @@ impl Migration<'_> {
 
         // Both passes read about the same bytes, so each gets half of the progress.
         let backups = Overlay::over(self.backups, self.scratch)?;
-        let converted = tdgs::convert(&backups, self, new.wall_ms, &mut |n_done, n_bytes| {
+        let options = tdgs::Options {
+            number: self.number,
+            scratch: self.scratch,
+            drops_outbox_cancellations: self.drops_outbox_cancellations,
+            now_ms: new.wall_ms,
+        };
+        let converted = tdgs::convert(&backups, options, &mut |n_done, n_bytes| {
             progress(n_done / 2, n_bytes);
         })?;
         tdgs::convert_retractions(&backups, &converted.manifest)?;

@@ -10,6 +10,7 @@
 //! | cancellations that wait for outbox rows | gone | [`outboxes`] |
 //! | no record of how an event was settled | `Exception::Unknown` | [`state`] |
 
+mod answer_batch;
 mod answers;
 mod events;
 mod journals;
@@ -20,20 +21,28 @@ mod rows;
 mod state;
 mod unchanged;
 
+use std::path::Path;
+
 use tidings_backup::{BackupDirectory, BackupError, Manifest, Progress};
 use tidings_types::version::MIGRATABLE_MAGIC;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::Migration;
 use crate::error::{MigrateError, OutboxCancellation};
 use crate::tdgs::events::{EventScan, Findings};
-use crate::tdgs::layout::State;
+use crate::tdgs::layout::{NEW_MAGIC, State};
 use crate::tdgs::new_rows::NewRows;
 use crate::tdgs::rows::RowScan;
 
 pub(crate) const RELEASE: &str = "c044f262";
-/// The magic number of the format that this step writes. It stays when the engine moves on.
-const NEW_MAGIC: [u8; 4] = *b"TDG8";
+
+/// Which backup to convert, and how. The fields mean the same as in a migration.
+pub(crate) struct Options<'a> {
+    pub(crate) number: u32,
+    pub(crate) scratch: &'a Path,
+    pub(crate) drops_outbox_cancellations: bool,
+    /// The wall time in milliseconds since 1970.
+    pub(crate) now_ms: u64,
+}
 
 /// A converted backup.
 pub(crate) struct Converted {
@@ -47,14 +56,13 @@ pub(crate) fn has_written(backups: &BackupDirectory, number: u32) -> Result<bool
     Ok(backups.read_state_bytes(number, &manifest)?.starts_with(&MIGRATABLE_MAGIC))
 }
 
-/// Replaces the migration's backup in `backups` with its conversion, at the wall time `now_ms`.
+/// Replaces a backup in `backups` with its conversion.
 pub(crate) fn convert(
     backups: &BackupDirectory,
-    migration: &Migration<'_>,
-    now_ms: u64,
+    options: Options<'_>,
     progress: Progress<'_>,
 ) -> Result<Converted, MigrateError> {
-    let number = migration.number;
+    let Options { number, scratch, drops_outbox_cancellations, now_ms } = options;
     let mut manifest = backups.complete(number)?;
     let mut state = State::decode(&backups.read_state_bytes(number, &manifest)?)?;
     if let Some(cell) = state.link.moves.other_cell() {
@@ -67,7 +75,7 @@ pub(crate) fn convert(
         + row_files.iter().map(|name| name.n_bytes).sum::<u64>();
     let mut n_done = 0;
 
-    let mut row_scan = RowScan::new(migration.scratch)?;
+    let mut row_scan = RowScan::new(scratch)?;
     for name in row_files {
         row_scan.apply(&backups.read_rows(number, name)?)?;
         n_done += name.n_bytes;
@@ -90,7 +98,7 @@ pub(crate) fn convert(
     }
     let findings = event_scan.finish();
     cancellations.extend(findings.cancellations.iter().cloned());
-    if !cancellations.is_empty() && !migration.drops_outbox_cancellations {
+    if !cancellations.is_empty() && !drops_outbox_cancellations {
         return Err(MigrateError::OutboxCancellations(cancellations));
     }
 

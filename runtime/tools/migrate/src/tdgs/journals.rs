@@ -1,6 +1,5 @@
 //! Turns an event's list of steps into a journal, whose large results are rows.
 
-use serde::Deserialize;
 use tidings_types::codec;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::journal::{EndedJournal, Journal, JournalId, RowKind};
@@ -9,19 +8,8 @@ use tidings_types::step::{EventTag, Step, StepHistory, StepResult};
 use tidings_types::store::Table;
 
 use crate::error::MigrateError;
-use crate::tdgs::layout::EndedJournals;
+use crate::tdgs::layout::{EndedJournals, OldStep};
 use crate::tdgs::new_rows::NewRows;
-
-/// A step of TDGS, which recorded only calls that had ended.
-#[derive(Deserialize)]
-pub(super) struct OldStep {
-    name: String,
-    input_hash: Option<u64>,
-    result: StepResult,
-    started_ms: u64,
-    duration_ms: u64,
-    attempt: u32,
-}
 
 impl From<OldStep> for Step {
     fn from(old: OldStep) -> Self {

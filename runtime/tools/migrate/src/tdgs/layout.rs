@@ -17,6 +17,7 @@ use tidings_types::cell::mirror::MirrorCursors;
 use tidings_types::cell::moves::{Catalog, Release, Translation};
 use tidings_types::cell::{Channel, ChannelCursor};
 use tidings_types::codec;
+use tidings_types::erasure::KeyDigest;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, TopicId};
 use tidings_types::layout::acks::Exception;
@@ -28,16 +29,17 @@ use tidings_types::layout::journal::{Journal, RowKind};
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 use tidings_types::priority::Priority;
 use tidings_types::schema::RegisteredSchema;
+use tidings_types::step::StepResult;
 
 use crate::error::MigrateError;
-use crate::tdgs::NEW_MAGIC;
-use crate::tdgs::answers::AnswerBatch;
-use crate::tdgs::journals::OldStep;
-use crate::tdgs::outboxes::OutboxCancellations;
+use crate::tdgs::answer_batch::AnswerBatch;
 use crate::tdgs::unchanged::{
     Ancestry, Asker, CronTable, Cursor, Erasures, Losses, Producer, PurgePoint, RecentIds,
     Schedule, Topics, TypeMarks,
 };
+
+/// The magic number of the format that this step writes. It stays when the engine moves on.
+pub(super) const NEW_MAGIC: [u8; 4] = *b"TDG8";
 
 /// A list or map that TDGS cannot fill.
 type Empty = Vec<()>;
@@ -109,6 +111,32 @@ impl State {
     pub(super) fn topic_name(&self, topic: TopicId) -> String {
         self.topics.by_id.get(&topic).map_or_else(|| topic.to_string(), |topic| topic.name.clone())
     }
+}
+
+#[derive(Deserialize)]
+pub(super) struct OutboxCancellations {
+    pub(super) by_rows: Vec<(RowSelector, Vec<PendingCancellation>)>,
+    _n_bytes: usize,
+    _credential_bytes: Vec<(String, usize)>,
+}
+
+/// A variant for a key or an ID, and its digest.
+type RowSelector = (u32, KeyDigest);
+
+#[derive(Deserialize)]
+pub(super) struct PendingCancellation {
+    _index: LogIndex,
+    _cancelled_ms: u64,
+    _rows: RowSelector,
+    pub(super) topic: Option<String>,
+    _by: Option<String>,
+    pub(super) action: Action,
+}
+
+#[derive(Deserialize)]
+pub(super) enum Action {
+    Settle { group: GroupId, _is_operator: bool, _is_topic_allowed: bool },
+    DropScheduled { _source: Option<KeyDigest> },
 }
 
 #[derive(Deserialize)]
@@ -294,6 +322,17 @@ pub(super) struct Steps {
 pub(super) struct OldEventSteps {
     pub(super) key_hash: u64,
     pub(super) steps: Vec<OldStep>,
+}
+
+/// A step of TDGS, which recorded only calls that had ended.
+#[derive(Deserialize)]
+pub(super) struct OldStep {
+    pub(super) name: String,
+    pub(super) input_hash: Option<u64>,
+    pub(super) result: StepResult,
+    pub(super) started_ms: u64,
+    pub(super) duration_ms: u64,
+    pub(super) attempt: u32,
 }
 
 #[derive(Serialize)]

@@ -28,8 +28,8 @@ use tidings_types::workflow::is_reserved;
 
 use crate::error::{MigrateError, OutboxCancellation};
 use crate::tdgs::events::{cancellations_of, convert_section, converted_section};
-use crate::tdgs::journals::{self, OldStep};
-use crate::tdgs::layout::{Group, State};
+use crate::tdgs::journals;
+use crate::tdgs::layout::{Group, OldStep, State};
 use crate::tdgs::new_rows::NewRows;
 
 const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
