@@ -322,7 +322,7 @@ pub(super) fn a_run_continues_in_another_language(language: Language) {
 /// A library that is rolled back must leave the entries of a newer one alone.
 pub(super) fn a_newer_entry_stops_only_its_key(language: Language) {
     // Each map is also the key that gets newer entries in it.
-    const MAPS: &[&str] = &["tidings.journal", "tidings.signals"];
+    const MAPS: &[&str] = &["tidings.run", "tidings.journal", "tidings.signals"];
     let it = &Deployment::on_one_node(language);
     let [mut process] = it.start(["scripted"]);
     let ops = "big a 9000, receive b 0 go, step c";

@@ -45,5 +45,10 @@ fn read_open_run(store: &Store, group: GroupId, key: &Bytes, revision: Revision)
     if Row::revision_in(row).ok()? != Some(revision) {
         return None;
     }
-    Some(MapEntry::parse(entries.pop()??).ok()?.json)
+    let entry = MapEntry::parse(entries.pop()??).ok()?;
+    // A lease doesn't say the run's version, so clients take it for 1. They read other versions themselves.
+    if entry.version != 1 {
+        return None;
+    }
+    Some(entry.json)
 }
