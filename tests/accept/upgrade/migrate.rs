@@ -209,12 +209,17 @@ fn an_interrupted_migration_can_be_repeated() {
         assert_eq!(killed.current_dir(old.0.folder.path()).end().code, None, "{fault}");
     }
     assert_contains(&old.command("node check new").error(), "run that command again");
-    old.run(words);
-    assert_eq!(old.serve("new").events("people").len(), 6);
 
-    let error = old.command(words).error();
-    assert_contains(&error, "new is not empty");
-    assert!(fs::exists(old.0.folder.join("new/IDENTITY")).unwrap());
+    // Only what an attempt has written may be removed.
+    let notes = old.0.folder.write("new/notes", "mine");
+    assert_contains(&old.command(words).error(), "new is not empty");
+    fs::remove_file(notes).unwrap();
+    old.run(words);
+
+    // A node ignores the marker's temporary file, so that file says nothing about the directory.
+    old.0.folder.write("new/RESTORING.tmp", "");
+    assert_contains(&old.command(words).error(), "new is not empty");
+    assert_eq!(old.serve("new").events("people").len(), 6);
 }
 
 #[test]

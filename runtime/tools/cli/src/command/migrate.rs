@@ -54,10 +54,9 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
         drops_outbox_cancellations: drop_outbox_cancellations,
     };
     let output = &context.output;
-    let (cluster, migrated) =
-        new_directory::create(context, &old, data, *cluster, |new, progress| {
-            migration.run(new, progress).map_err(|error| explain(error, &old, data))
-        })?;
+    let (cluster, migrated) = new_directory::create(context, data, *cluster, |new, progress| {
+        migration.run(new, progress).map_err(|error| explain(error, &old, data))
+    })?;
 
     match migrated.release {
         Some(release) => output.hint(&format!("converted the data of release {release}")),
@@ -97,14 +96,14 @@ fn explain(error: MigrateError, old: &Path, data: &Path) -> CliError {
         }
         MigrateError::OutboxCancellations(cancellations) => {
             what = format!("{what}:{}", list(&cancellations));
-            "with the old release, let the outboxes drain, remove those scheduled events with `tidings event cancel`, \
+            "with the old release, let the outboxes drain, cancel any listed scheduled event itself, \
              and back up again; or add --drop-outbox-cancellations to let these events be handled"
         }
         MigrateError::MoveRunning { .. } => {
             "with the old release, let the move finish or run `tidings cell move --abort`, and back up both cells again"
         }
         MigrateError::ReservedName { .. } => {
-            "with the old release, move that data to another name or run `tidings state rm`, and back up again"
+            "with the old release, let the service move that data to another name, and back up again"
         }
         MigrateError::Unreadable { .. } => {
             "keep running the old release, and report this as a bug; `--backup NUMBER` tries another backup"

@@ -16,24 +16,25 @@ use tidings_types::seam::millis;
 
 use crate::command::backup_text::{self, with_bar};
 
-/// Entries that an otherwise empty directory may have: a new volume has the first, and a failed attempt leaves the second.
-const HARMLESS: [&str; 2] = ["lost+found", "LOCK"];
+/// Entries that an otherwise empty directory may have: a new volume has the first, and a failed attempt can leave the others.
+const HARMLESS: [&str; 3] = ["lost+found", "LOCK", "RESTORING.tmp"];
+/// The entries that an attempt writes. It writes the marker first and removes it last, and no node starts beside it.
+const WRITTEN: [&str; 8] =
+    [RESTORING, "BALLAST", "IDENTITY", "IDENTITY.copy", "archive", "ckpt", "log", "store"];
 
 /// Lets `fill` turn an empty directory into the directory of a new cluster's only node, and returns the id of that
-/// cluster. What an interrupted or failed attempt has written is removed. `source` is the directory that `fill` reads.
-/// Without `cluster`, the id is random.
+/// cluster. What an interrupted or failed attempt has written is removed. Without `cluster`, the id is random.
 pub(crate) fn create<T>(
     context: &Context,
-    source: &Path,
     dir: &Path,
     cluster: Option<ClusterId>,
     fill: impl FnOnce(NewNode, Progress<'_>) -> Result<T, CliError>,
 ) -> Result<(ClusterId, T), CliError> {
-    check_unused(source, dir)?;
+    check_unused(dir)?;
     let node = context.load()?.config.node.id;
     let disk = RealDisk::open(dir).map_err(|error| backup_text::failure(dir, &error.into()))?;
     // Another attempt may have held the lock, and finished since the first check.
-    check_unused(source, dir)?;
+    check_unused(dir)?;
     empty(dir)?;
 
     let mut random = [0; 16];
@@ -53,7 +54,7 @@ pub(crate) fn create<T>(
     Ok((cluster, filled?))
 }
 
-/// The error for a failed attempt, which names the directory that caused it.
+/// The error for a failed attempt to fill `dir` from `source`. It names the directory that caused it.
 pub(crate) fn failure(source: &Path, dir: &Path, error: &BackupError) -> CliError {
     let is_of_new =
         matches!(error, BackupError::Open(OpenError::Io { .. } | OpenError::NotEnoughSpace { .. }));
@@ -67,9 +68,10 @@ pub(crate) fn is_within(inner: &Path, outer: &Path) -> bool {
 }
 
 /// Checks that a directory is empty, or has only the output of an interrupted attempt, which no node has used.
-fn check_unused(source: &Path, dir: &Path) -> Result<(), CliError> {
+fn check_unused(dir: &Path) -> Result<(), CliError> {
     let names = entries(dir)?;
-    let is_interrupted = names.iter().any(|name| is_marker(name)) && !is_within(source, dir);
+    let is_interrupted =
+        names.iter().any(|name| name == RESTORING) && names.iter().all(|name| is_written(name));
     if names.is_empty() || is_interrupted {
         return Ok(());
     }
@@ -82,7 +84,7 @@ fn check_unused(source: &Path, dir: &Path) -> Result<(), CliError> {
 fn empty(dir: &Path) -> Result<(), CliError> {
     let mut names = entries(dir)?;
     // The marker goes last: whatever cannot be removed, no node starts from the rest.
-    names.sort_by_key(|name| is_marker(name));
+    names.sort_by_key(|name| name == RESTORING);
     for name in names {
         let path = dir.join(name);
         if let Err(error) = fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)) {
@@ -92,9 +94,10 @@ fn empty(dir: &Path) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Whether this is the first file that an attempt writes and the last that it removes, or that file's temporary name.
-fn is_marker(name: &OsStr) -> bool {
-    name.to_str().is_some_and(|name| small_file::final_name(name).unwrap_or(name) == RESTORING)
+/// Whether an attempt writes an entry with this name, perhaps only temporarily.
+fn is_written(name: &OsStr) -> bool {
+    name.to_str()
+        .is_some_and(|name| WRITTEN.contains(&small_file::final_name(name).unwrap_or(name)))
 }
 
 fn entries(dir: &Path) -> Result<Vec<OsString>, CliError> {

@@ -55,7 +55,7 @@ pub(crate) fn run(
     }
     let others = retracted::open_others(&exports, &dir, &key)?;
     let recover = |data| {
-        new_directory::create(context, &dir, data, None, |new, progress| {
+        new_directory::create(context, data, None, |new, progress| {
             survivor
                 .recover(&others, new, progress)
                 .map_err(|error| new_directory::failure(&dir, data, &error))

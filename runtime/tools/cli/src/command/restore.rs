@@ -51,11 +51,10 @@ pub(crate) fn run(context: &Context, Args { dir, options }: Args) -> Result<(), 
     let number =
         backup.map_or_else(|| backups.newest(), Ok).map_err(|error| failure(&dir, &error))?;
     let others = retracted::open_others(&exports, &dir, &key)?;
-    let (cluster, restored) =
-        new_directory::create(context, &dir, &data, cluster, |new, progress| {
-            restore(&backups, number, &others, new, progress)
-                .map_err(|error| new_directory::failure(&dir, &data, &error))
-        })?;
+    let (cluster, restored) = new_directory::create(context, &data, cluster, |new, progress| {
+        restore(&backups, number, &others, new, progress)
+            .map_err(|error| new_directory::failure(&dir, &data, &error))
+    })?;
     report(context, number, &data, cluster, &restored)
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Bincode stores no names, so only the order of fields counts. A field with `skip_serializing` exists only in TDGS.
 //! A field with `skip_deserializing` exists only in TDG8, and starts out zero or empty. Types that the engine exports
-//! are used as they are, because stored types never change.
+//! are used as they are. Before one of those changes, it needs a copy here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
