@@ -1,14 +1,16 @@
 #!/usr/bin/env bash
-# Builds the last release from Git into target/releases/COMMIT, unless it is already there: its binary as `tidings`,
+# Builds a release from Git into target/releases/COMMIT, unless it is already there: its binary as `tidings`,
 # and its libraries in `sources`. If RELEASE_BINARY names a prebuilt binary, only the libraries are built.
 #
-#   tests/upgrade/build-release.sh [PROFILE]    the profile is release, which is the default, or dev
+#   tests/upgrade/build-release.sh [PROFILE] [COMMIT]
+#
+# The profile is release, which is the default, or dev. The default commit is the last release.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 source .ci/checks.sh
 source tests/upgrade/releases.sh
 profile=${1:-release}
-commit=$(last_release)
+commit=${2:-$(last_release)}
 cache=$(cache_of_release "$commit")
 
 # The folder gets its final name last, so an interrupted run leaves nothing that looks complete.
