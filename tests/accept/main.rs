@@ -10,7 +10,7 @@
 //! | `alone` | it needs all cores or the default timeouts, so no other test runs beside it |
 //! | `slow` | only `.ci/full` runs it |
 //! | `release` | the same, and it needs a release build and the whole machine |
-//! | `brokers` | it needs the features of brokers; `.ci/run` runs only those in `brokers::quick` |
+//! | `brokers` | it needs the features of brokers; `.ci/run` runs only `brokers::quick` and `brokers::fixtures` |
 //!
 //! A test that lacks a tool fails, and says how to install the tool.
 //!
