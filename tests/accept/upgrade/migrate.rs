@@ -196,6 +196,26 @@ fn each_rejection_of_old_data_names_the_migration() {
     }
 }
 
+/// The old release must still start its cluster afterwards, because only it can take the backup.
+#[test]
+#[ignore = "acceptance"]
+fn an_old_local_cluster_is_rejected_and_keeps_its_settings() {
+    let cluster = Cluster::started(&[]);
+    cluster.run("down");
+    let old = OldData::released();
+    for node in ["n1", "n2", "n3"] {
+        for name in ["IDENTITY", "IDENTITY.copy"] {
+            let identity = old.0.folder.join("data").join(name);
+            fs::copy(identity, cluster.file(node, "data").join(name)).unwrap();
+        }
+        fs::write(cluster.file(node, "node.toml"), "# The old settings.\n").unwrap();
+    }
+    for mut command in [cluster.up(""), cluster.command("status")] {
+        assert_contains(&command.error(), "`tidings migrate DIR --data NEW`");
+    }
+    assert_eq!(text_of(cluster.file("n1", "node.toml")), "# The old settings.\n");
+}
+
 /// The first attempts are killed at one of their syncs, from the first file to the last.
 #[test]
 #[ignore = "acceptance"]
@@ -203,6 +223,12 @@ fn an_interrupted_migration_can_be_repeated() {
     let old = OldData::recorded();
     let words = "migrate erasures --backup 1 --data new";
     let strace = Strace::new();
+    // The conversion itself is the first to write to its scratch files.
+    let mut converting = strace.around(&tidings(words), "pwrite64:signal=KILL:when=2", None);
+    assert_eq!(converting.current_dir(old.0.folder.path()).end().code, None);
+    assert!(!fs::exists(old.0.folder.join("new/IDENTITY")).unwrap());
+    assert_contains(&old.command("node check new").error(), "run that command again");
+
     for number in [1, 2, 5, 10, 20] {
         let fault = format!("fsync,fdatasync:signal=KILL:when={number}");
         let mut killed = strace.around(&tidings(words), &fault, None);

@@ -118,6 +118,12 @@ impl From<LaunchError> for CliError {
                     "stop it, and `tidings up` continues with its data; or choose another --dir";
                 return Self::Usage { what, help };
             }
+            LaunchError::NeedsMigration { .. } => (
+                "T0108",
+                "start it with that release and run `tidings backup DIR`, then convert the backup with this release: \
+                 `tidings migrate DIR --data NEW`; docs/operations/migrate.md has all steps"
+                    .into(),
+            ),
             LaunchError::TooFewPorts { .. } => {
                 return Self::Usage { what, help: "choose a lower --port" };
             }

@@ -320,6 +320,7 @@ impl Cluster {
     /// Writes the settings of a node, and makes its certificate if it has none. Settings that
     /// differ between the nodes are not taken from `settings`.
     pub fn prepare(&self, node: &ClusterNode, settings: &Config) -> Result<(), LaunchError> {
+        node.check_release()?;
         make_private_dir(&node.dir)?;
         certificates::issue(&self.dir, node.id, &node.dir)?;
         let mut config = settings.clone();

@@ -33,6 +33,8 @@ pub enum LaunchError {
     NoProgram { program: String },
     #[error("process {pid} runs a node with the data in {}", data_dir.display())]
     DataInUse { pid: Pid, data_dir: PathBuf },
+    #[error("{} belongs to a cluster of release c044f262", data_dir.display())]
+    NeedsMigration { data_dir: PathBuf },
     #[error("not enough ports above {first} for {n_nodes} nodes")]
     TooFewPorts { first: u16, n_nodes: u16 },
     #[error("port {port} cannot be used: {cause}")]

@@ -5,8 +5,10 @@ use std::path::PathBuf;
 use rustix::process::Pid;
 use tidings_config::config::Config;
 use tidings_config::load::{Options, load_from};
+use tidings_log::{Identity, OpenError, RealDisk};
 use tidings_types::id::NodeId;
 use tidings_types::limits::DRAIN_TIMEOUT;
+use tidings_types::version::UnknownVersion;
 
 use crate::daemon::{Daemon, Draining, Launch, StopSignal, Stopped, stop_all};
 use crate::error::LaunchError;
@@ -48,10 +50,21 @@ impl ClusterNode {
 
     /// The node's settings, with the node as the only server of clients.
     pub fn config(&self) -> Result<Config, LaunchError> {
+        self.check_release()?;
         let options = Options::with_file(Some(self.settings_file()));
         let mut config = load_from(&options, &[])?.config;
         config.client.server = config.server_urls().swap_remove(0);
         Ok(config)
+    }
+
+    /// Rejects a node of release `c044f262`. Only that release can back it up, and it could not read our settings.
+    pub(crate) fn check_release(&self) -> Result<(), LaunchError> {
+        match Identity::read(&RealDisk::open_unlocked(self.data_dir())) {
+            Err(OpenError::Version(UnknownVersion::MigratableDirectory)) => {
+                Err(LaunchError::NeedsMigration { data_dir: self.data_dir() })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// The node's process, if it runs.

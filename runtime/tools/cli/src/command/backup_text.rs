@@ -1,5 +1,6 @@
 //! The words, errors and progress bars that `backup`, `backup restore` and `node recover` share.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use tidings_backup::{BackupError, Progress, Summary};
@@ -7,6 +8,7 @@ use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun, shell_quote};
 use tidings_command::progress;
 use tidings_config::quantity::show_rounded_size;
+use tidings_log::OpenError;
 use tidings_types::version::UnknownVersion;
 
 /// The content of a backup or a survivor in one line.
@@ -55,6 +57,11 @@ pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
     let help = match error {
         BackupError::Version { unknown: UnknownVersion::MigratableBackup, .. }
         | BackupError::ExportVersion { unknown: UnknownVersion::MigratableBackup, .. } => &migrate,
+        BackupError::Open(OpenError::Io { source, .. })
+            if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+        {
+            "check the path, which must be a directory"
+        }
         BackupError::NoBackup => "pass a directory written by `tidings backup`",
         BackupError::NoSuchBackup { .. } | BackupError::Interrupted { .. } => {
             "`tidings backup ls DIR` lists the backups"
@@ -101,7 +108,9 @@ pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
         | BackupError::Store(_)
         | BackupError::Read(_)
         | BackupError::Replay(_) => "use another node, or restore a backup",
-        BackupError::InvalidExport { .. } => "use the version of tidings that the nodes run",
+        BackupError::InvalidExport { .. } => {
+            "take the backup with the release of tidings that the nodes run"
+        }
         BackupError::Io { .. } if dir.starts_with("s3:") => {
             "check the credentials, the region and the endpoint in the AWS_ variables; earlier backups are unchanged"
         }

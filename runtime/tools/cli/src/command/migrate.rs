@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use tidings_backup::BackupError;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun, shell_quote};
@@ -89,6 +90,10 @@ fn reject_data_directory(old: &Path, data: &Path) -> Result<(), CliError> {
 fn explain(error: MigrateError, old: &Path, data: &Path) -> CliError {
     let mut what = error.to_string();
     let help = match error {
+        MigrateError::Backup(BackupError::Corrupted { .. }) => {
+            "the old release's `tidings backup check DIR` shows which backups are intact, and `--backup NUMBER` \
+             migrates one of them"
+        }
         MigrateError::Backup(error) => return new_directory::failure(old, data, &error),
         MigrateError::Scratch(_) => {
             let help = "check that disk's free space and permissions, and run the command again";

@@ -36,6 +36,9 @@ pub(crate) fn create<T>(
     // Another attempt may have held the lock, and finished since the first check.
     check_unused(dir)?;
     empty(dir)?;
+    // A migration reads for a long time before it writes. If it is killed, no node may found an empty cluster here.
+    small_file::replace(&disk, "", RESTORING, &[])
+        .map_err(|error| CliError::File { path: dir.to_owned(), reason: error.to_string() })?;
 
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(std::io::Error::from)?;
@@ -120,6 +123,9 @@ pub(crate) fn explain(context: &Context, dir: &Path, summary: &Summary) {
     );
     output.hint(
         "restart every instance; it needs an empty data directory, and a credential that `tidings credential ls` still shows",
+    );
+    output.hint(
+        "a backup has no settings: give the new nodes those of the old ones, above all http.token",
     );
     if summary.broadcast_groups > 0 {
         let positions = count_noun(summary.broadcast_groups, "saved position");
