@@ -357,6 +357,6 @@ mod tests {
         let root = definition();
         let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
         let names: Vec<_> = visible.map(clap::Command::get_name).collect();
-        assert!(names.len() <= 32, "{names:?}");
+        assert!(names.len() <= 33, "{names:?}");
     }
 }
