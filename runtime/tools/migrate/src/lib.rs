@@ -53,12 +53,11 @@ impl Migration<'_> {
     /// If the backup is corrupted or holds something that today's format cannot, or if a disk fails. No node starts
     /// from the new directory then.
     pub fn run(&self, new: NewNode, progress: Progress<'_>) -> Result<Migrated, MigrateError> {
-        if !tdgs::has_written(self.backups, self.number)? {
+        if !tdgs::is_tdgs(self.backups, self.number)? {
             let restored = restore(self.backups, self.number, self.others, new, progress)?;
             return Ok(Migrated { restored, release: None, dropped_cancellations: Vec::new() });
         }
 
-        // Both passes read about the same bytes, so each gets half of the progress.
         let backups = Overlay::over(self.backups, self.scratch)?;
         let options = tdgs::Options {
             number: self.number,
@@ -66,6 +65,7 @@ impl Migration<'_> {
             drops_outbox_cancellations: self.drops_outbox_cancellations,
             now_ms: new.wall_ms,
         };
+        // The conversion and the restore read about the same bytes, so each counts for half of the progress.
         let converted = tdgs::convert(&backups, options, &mut |n_done, n_bytes| {
             progress(n_done / 2, n_bytes);
         })?;

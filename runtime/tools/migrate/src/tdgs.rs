@@ -51,7 +51,7 @@ pub(crate) struct Converted {
 }
 
 /// Whether this backup has the format TDGS.
-pub(crate) fn has_written(backups: &BackupDirectory, number: u32) -> Result<bool, BackupError> {
+pub(crate) fn is_tdgs(backups: &BackupDirectory, number: u32) -> Result<bool, BackupError> {
     let manifest = backups.complete(number)?;
     Ok(backups.read_state_bytes(number, &manifest)?.starts_with(&MIGRATABLE_MAGIC))
 }

@@ -185,7 +185,12 @@ fn list(context: &Context, dir: &Path, key: &KeyFlag, is_check: bool) -> Result<
     } else {
         backups.list()
     };
-    let mut version_help = "keep that backup; the release that wrote it can read it".to_owned();
+    let listed = listed.map_err(|error| failure(dir, &error))?;
+    let version_help = if listed.iter().any(needs_migration) {
+        migrate_help(dir)
+    } else {
+        "keep that backup; the release that wrote it can read it".to_owned()
+    };
     let row = |Listed { number: backup, content }| match content {
         Ok((time_ms, summary)) => {
             let state = if is_check { "intact" } else { "complete" };
@@ -200,19 +205,14 @@ fn list(context: &Context, dir: &Path, key: &KeyFlag, is_check: bool) -> Result<
         Err(error) => {
             let state = match error {
                 BackupError::Interrupted { .. } => "interrupted",
-                BackupError::Version { unknown, .. } => {
-                    if unknown == UnknownVersion::MigratableBackup {
-                        version_help = migrate_help(dir);
-                    }
-                    "other_version"
-                }
+                BackupError::Version { .. } => "other_version",
                 BackupError::Io { .. } => "unreadable",
                 _ => "corrupted",
             };
             Row { backup, state, time: None, content: None, error: Some(error.to_string()) }
         }
     };
-    let rows: Vec<_> = listed.map_err(|error| failure(dir, &error))?.into_iter().map(row).collect();
+    let rows: Vec<_> = listed.into_iter().map(row).collect();
     output.list(&rows, &["BACKUP", "STATE", "TIME", "EVENTS", "SIZE"], |row| {
         let content =
             row.content.as_ref().map(|it| [count(it.events), show_rounded_size(it.bytes)]);
@@ -251,6 +251,13 @@ fn list(context: &Context, dir: &Path, key: &KeyFlag, is_check: bool) -> Result<
     }
     output.next_here(&[&format!("tidings backup restore {} --data NEW", key.arguments(dir))]);
     Ok(())
+}
+
+fn needs_migration(backup: &Listed) -> bool {
+    matches!(
+        backup.content,
+        Err(BackupError::Version { unknown: UnknownVersion::MigratableBackup, .. })
+    )
 }
 
 /// The wall time of the newest export. Fails if a restore could not use one of the exports.

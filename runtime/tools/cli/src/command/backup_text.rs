@@ -120,10 +120,11 @@ pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
         | BackupError::Open(_)
         | BackupError::Io { .. } => "no earlier backup and no existing data directory was changed",
     };
-    CliError::Node {
-        exit: 1,
-        code: "T0622",
-        what: format!("{}: {error}", dir.display()),
-        help: help.to_owned(),
-    }
+    rejection(dir, &error.to_string(), help)
+}
+
+/// An error that names a directory, says what is wrong with it, and says what to do.
+pub(crate) fn rejection(dir: &Path, what: &str, help: &str) -> CliError {
+    let what = format!("{}: {what}", dir.display());
+    CliError::Node { exit: 1, code: "T0622", what, help: help.to_owned() }
 }

@@ -11,7 +11,7 @@ use tidings_migrate::{MigrateError, Migration, OutboxCancellation};
 use tidings_types::version::UnknownVersion;
 
 use crate::command::backup_location::Access;
-use crate::command::backup_text::failure;
+use crate::command::backup_text::{failure, rejection};
 use crate::command::{new_directory, restore, retracted};
 
 /// The most cancellations that a message lists.
@@ -84,7 +84,7 @@ fn reject_data_directory(old: &Path, data: &Path) -> Result<(), CliError> {
         Ok(Some(_)) => format!("it needs no migration; run `tidings serve --data {quoted_old}`"),
         Ok(None) | Err(_) => return Ok(()),
     };
-    Err(rejection(old, "this is a node's data directory, not a backup", help))
+    Err(rejection(old, "this is a node's data directory, not a backup", &help))
 }
 
 fn explain(error: MigrateError, old: &Path, data: &Path) -> CliError {
@@ -97,7 +97,7 @@ fn explain(error: MigrateError, old: &Path, data: &Path) -> CliError {
         MigrateError::Backup(error) => return new_directory::failure(old, data, &error),
         MigrateError::Scratch(_) => {
             let help = "check that disk's free space and permissions, and run the command again";
-            return rejection(data, &what, help.to_owned());
+            return rejection(data, &what, help);
         }
         MigrateError::OutboxCancellations(cancellations) => {
             what = format!("{what}:{}", list(&cancellations));
@@ -114,11 +114,7 @@ fn explain(error: MigrateError, old: &Path, data: &Path) -> CliError {
             "keep running the old release, and report this as a bug; `--backup NUMBER` tries another backup"
         }
     };
-    rejection(old, &what, help.to_owned())
-}
-
-fn rejection(dir: &Path, what: &str, help: String) -> CliError {
-    CliError::Node { exit: 1, code: "T0622", what: format!("{}: {what}", dir.display()), help }
+    rejection(old, &what, help)
 }
 
 /// One indented line for each cancellation.

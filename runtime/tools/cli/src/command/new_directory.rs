@@ -36,7 +36,7 @@ pub(crate) fn create<T>(
     // Another attempt may have held the lock, and finished since the first check.
     check_unused(dir)?;
     empty(dir)?;
-    // A migration reads for a long time before it writes. If it is killed, no node may found an empty cluster here.
+    // A migration reads for a long time before it writes. If it is killed, no node may start an empty cluster here.
     small_file::replace(&disk, "", RESTORING, &[])
         .map_err(|error| CliError::File { path: dir.to_owned(), reason: error.to_string() })?;
 
@@ -125,7 +125,7 @@ pub(crate) fn explain(context: &Context, dir: &Path, summary: &Summary) {
         "restart every instance; it needs an empty data directory, and a credential that `tidings credential ls` still shows",
     );
     output.hint(
-        "a backup has no settings: give the new nodes those of the old ones, above all http.token",
+        "settings are not copied: start the new nodes with the old cluster's settings, especially http.token",
     );
     if summary.broadcast_groups > 0 {
         let positions = count_noun(summary.broadcast_groups, "saved position");

@@ -131,7 +131,7 @@ pub(super) fn cancellations_of(
 }
 
 /// Converts an encoded section, as a row or the state has it.
-pub(super) fn convert_section(section: &Bytes) -> Result<Bytes, Malformed> {
+pub(super) fn convert_encoded(section: &Bytes) -> Result<Bytes, Malformed> {
     let converted = converted_section(&Records::parse(section.clone())?)?;
     Ok(converted.unwrap_or_else(|| section.clone()))
 }

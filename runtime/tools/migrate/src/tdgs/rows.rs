@@ -27,7 +27,7 @@ use tidings_types::store::Table;
 use tidings_types::workflow::is_reserved;
 
 use crate::error::{MigrateError, OutboxCancellation};
-use crate::tdgs::events::{cancellations_of, convert_section, converted_section};
+use crate::tdgs::events::{cancellations_of, convert_encoded, converted_section};
 use crate::tdgs::journals;
 use crate::tdgs::layout::{Group, OldStep, State};
 use crate::tdgs::new_rows::NewRows;
@@ -169,8 +169,8 @@ fn convert_dead_letter(
         attempts: old.attempts,
         dead_at_ms: old.dead_at_ms,
         added_at: old.added_at,
-        records: convert_section(&old.records)?,
-        original: old.original.as_ref().map(convert_section).transpose()?,
+        records: convert_encoded(&old.records)?,
+        original: old.original.as_ref().map(convert_encoded).transpose()?,
         journal: None,
         steps_discarded_ms: old.steps_discarded_ms,
         is_cancelling: false,
@@ -204,7 +204,7 @@ fn convert_scheduled(
     state: &mut State,
     rows: &mut NewRows<'_>,
 ) -> Result<Vec<OutboxCancellation>, MigrateError> {
-    let (new_ref, new_event) = ScheduledRef::parse_row(topic, key, convert_section(&value)?)?;
+    let (new_ref, new_event) = ScheduledRef::parse_row(topic, key, convert_encoded(&value)?)?;
     let (old_ref, old_event) = ScheduledRef::parse_row(topic, key, value)?;
     for write in new_ref.puts(&new_event) {
         rows.write(&write)?;

@@ -13,7 +13,7 @@ use tidings_types::layout::records::only_event;
 use tidings_types::offset::{Offset, TopicOffset};
 
 use crate::error::MigrateError;
-use crate::tdgs::events::{Findings, convert_section};
+use crate::tdgs::events::{Findings, convert_encoded};
 use crate::tdgs::layout::{DeadLetters, EventJournal, Group, Link, State};
 use crate::tdgs::new_rows::NewRows;
 use crate::tdgs::unchanged::Cursor;
@@ -51,7 +51,7 @@ pub(super) fn convert(
 fn convert_redriven(dead_letters: &mut DeadLetters) -> Result<(), Malformed> {
     for redriven in dead_letters.redriven.values_mut() {
         for section in [&mut redriven.records].into_iter().chain(&mut redriven.original) {
-            let old = mem::replace(section, convert_section(section)?);
+            let old = mem::replace(section, convert_encoded(section)?);
             dead_letters.redriven_bytes += section.len() as u64;
             dead_letters.redriven_bytes -= old.len() as u64;
         }
