@@ -22,8 +22,9 @@ pub struct ClusterVersion(u16);
 impl ClusterVersion {
     /// The version of tidings 0.1. Every log begins with it, so it never changes.
     pub const FIRST: Self = Self(1);
+    pub const SECOND: Self = Self(2);
     /// The newest version that this program knows.
-    pub const NEWEST: Self = Self(1);
+    pub const NEWEST: Self = Self::SECOND;
 
     pub const fn new(number: u16) -> Self {
         Self(number)

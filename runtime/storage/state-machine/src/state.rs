@@ -102,6 +102,9 @@ pub struct StateMachine {
     pub(crate) erasures: Erasures,
     /// The scale of all quotas on memory. The tables that enforce them have copies.
     pub(crate) memory_scale: MemoryScale,
+    /// A checkpoint stores it after the other fields, from [`ClusterVersion::SECOND`] on.
+    #[serde(skip)]
+    pub(crate) added: AddedTables,
     #[serde(skip)]
     pub(crate) group_ids: Arc<BTreeMap<GroupName, GroupId>>,
     /// The renamed groups by their former names.
@@ -112,6 +115,11 @@ pub struct StateMachine {
     #[serde(skip)]
     pub(crate) quota: Quota,
 }
+
+/// The tables that [`ClusterVersion::SECOND`] has added. They stay empty until the cluster has that version, because
+/// earlier checkpoints cannot store them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AddedTables {}
 
 impl StateMachine {
     /// The state before the first entry.

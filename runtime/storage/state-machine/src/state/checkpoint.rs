@@ -7,6 +7,7 @@
 use std::io::{self, Write};
 use std::sync::Arc;
 
+use serde::{Serialize, Serializer};
 use thiserror::Error;
 use tidings_types::erasure::ALL_ERASURES_BYTES_MAX;
 use tidings_types::limits::{
@@ -138,6 +139,20 @@ pub(crate) fn check_version(bytes: &[u8]) -> Result<&[u8], UnknownVersion> {
     Ok(rest)
 }
 
+/// What a checkpoint stores of a state, in the layout of its cluster version.
+struct Contents<'a>(&'a StateMachine);
+
+impl Serialize for Contents<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self(state) = *self;
+        if state.version < ClusterVersion::SECOND {
+            (MAGIC, state).serialize(serializer)
+        } else {
+            (MAGIC, state, &state.added).serialize(serializer)
+        }
+    }
+}
+
 /// The state at one entry, until another thread encodes it.
 ///
 /// It lacks the large indexes, which a checkpoint does not store. A plain clone would share them, and the next entries
@@ -153,7 +168,7 @@ impl CheckpointState {
 
     /// The number of bytes that [`Self::encode`] returns.
     pub fn encoded_bytes(&self) -> usize {
-        codec::encoded_bytes(&(MAGIC, &*self.0))
+        codec::encoded_bytes(&Contents(&self.0))
     }
 
     /// Writes the bytes of [`Self::encode`], without holding them in memory.
@@ -161,7 +176,7 @@ impl CheckpointState {
     /// # Errors
     /// If the writer fails.
     pub fn write_to(&self, writer: &mut dyn Write) -> io::Result<()> {
-        codec::write_to(&(MAGIC, &*self.0), writer)
+        codec::write_to(&Contents(&self.0), writer)
     }
 
     /// See [`StateMachine::digest`].
@@ -182,7 +197,7 @@ impl StateMachine {
 
     /// Encodes the state: the magic number, and then bincode that begins with the version.
     pub fn encode(&self) -> Vec<u8> {
-        let contents = (MAGIC, self);
+        let contents = Contents(self);
         let mut bytes = buffer::transient(codec::encoded_bytes(&contents));
         codec::encode_into(&contents, &mut bytes);
         bytes
@@ -192,7 +207,12 @@ impl StateMachine {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let unsound = |what| DecodeError::Unsound { what };
         let bytes = check_version(bytes)?;
-        let mut state: Self = codec::decode_checkpoint(bytes)?;
+        let mut state = if bytes.starts_with(&ClusterVersion::FIRST.get().to_le_bytes()) {
+            codec::decode_checkpoint(bytes)?
+        } else {
+            let (state, added) = codec::decode_checkpoint(bytes)?;
+            Self { added, ..state }
+        };
         if !state.topics.restore(state.ts_ms)
             || state.cells().ownership().is_some_and(|it| !it.is_sound())
         {
