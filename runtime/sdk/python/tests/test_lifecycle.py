@@ -17,7 +17,8 @@ from tidings import Cx, Instance, Service
 from tidings.testing import StartNode
 
 
-async def test_a_timeout_cancels_a_task_and_abandons_a_thread(tidings_node: StartNode) -> None:
+async def test_a_handler_that_its_timeout_stops_has_failed(tidings_node: StartNode) -> None:
+    """The thread returns normally, but only because it has learned of its timeout."""
     service, cancelled = Service("slow", timeout=0.2, retry=ONCE), set()
 
     @service.on
@@ -27,6 +28,7 @@ async def test_a_timeout_cancels_a_task_and_abandons_a_thread(tidings_node: Star
         except asyncio.CancelledError:
             cancelled.add("task")
             cx.emit(Done())
+            raise
 
     @service.on
     def block(add: Add, cx: Cx) -> None:
@@ -40,6 +42,89 @@ async def test_a_timeout_cancels_a_task_and_abandons_a_thread(tidings_node: Star
     await node.wait_until_settled()
     errors = [dead.error for dead in await node.dead_letters(service)]
     assert errors == ["the handler has exceeded its timeout of 0.2 s"] * 2
+    assert await node.published(Done) == []
+
+
+@pytest.mark.parametrize("kind", ["def", "step", "batch", "pool", "shielded"])
+async def test_a_success_after_the_timeout_counts(kind: str, tidings_node: StartNode) -> None:
+    service, calls = Service("slow", timeout=0.2, retry=ONCE), list[str]()
+
+    def work(key: str = "") -> None:
+        time.sleep(0.4)
+        calls.append("work")
+
+    def in_thread(job: Job, cx: Cx) -> None:
+        cx.step("work", work) if kind == "step" else work()
+        cx.emit(Done())
+
+    def in_batch(jobs: tidings.Batch[Job]) -> None:
+        work()
+        jobs[0].emit(Done())
+
+    async def in_task(job: Job, cx: Cx) -> None:
+        if kind == "pool":
+            await asyncio.gather(cx.step("work", lambda key: asyncio.to_thread(work)))
+            await asyncio.sleep(0.05)
+        else:
+            working = asyncio.create_task(asyncio.to_thread(work))
+            with suppress(asyncio.CancelledError):
+                await asyncio.shield(working)
+            await working
+        cx.emit(Done())
+
+    service.on({"def": in_thread, "step": in_thread, "batch": in_batch}.get(kind, in_task))
+    node = await tidings_node(service)
+    await node.publish(Job())
+    await node.wait_until_settled()
+    assert await node.dead_letters(service) == []
+    assert (calls, len(await node.published(Done))) == (["work"], 1)
+
+
+async def test_a_step_that_outlasts_the_handlers_timeout_is_not_repeated(
+    tidings_node: StartNode,
+) -> None:
+    service, calls = Service("slow", timeout=0.5), list[str]()
+
+    def render(key: str) -> None:
+        time.sleep(0.7)
+        calls.append("render")
+
+    @service.on
+    def work(job: Job, cx: Cx) -> None:
+        cx.step("render", render)
+        cx.step("mail", lambda key: calls.append(f"mail in attempt {min(cx.attempt, 2)}"))
+
+    node = await tidings_node(service)
+    await node.publish(Job())
+    await until(lambda: len(calls) == 2)
+    assert calls == ["render", "mail in attempt 2"]
+
+
+async def test_a_late_handler_commits_nothing_once_cancelled_or_given_up(
+    tidings_node: StartNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tidings._run.HOLD_MAX", 1.0)
+    monkeypatch.setattr("tidings._stragglers.HOLD_MAX", 1.0)
+    service, may_return = Service("slow", timeout=0.1, retry=ONCE), threading.Event()
+    late, returned = list[str](), list[str]()
+
+    @service.on(cancellable=True)
+    def work(job: Job, cx: Cx) -> None:
+        cx.emit(Done())
+        time.sleep(0.2)
+        late.append(job.key)
+        may_return.wait(60)
+        returned.append(job.key)
+
+    node = await tidings_node(service)
+    await node.publish_all([Job(key="cancelled"), Job(key="stuck")])
+    await until(lambda: "cancelled" in late)
+    assert await node.cancel_key(service, "cancelled")
+    await node.wait_until_settled()
+    may_return.set()
+    await until(lambda: len(returned) == 2)
+    await asyncio.sleep(0.1)
+    assert [dead.key for dead in await node.dead_letters(service)] == ["stuck"]
     assert await node.published(Done) == []
 
 
@@ -66,8 +151,7 @@ async def test_a_blocked_loop_keeps_its_event_until_it_runs_again(
     await until(returned.is_set)
     assert "goes on after its timeout" in errors[0]
     await node.wait_until_settled()
-    [dead] = await node.dead_letters(service)
-    assert "timeout of 2 s; the event loop is blocked" in dead.error
+    assert await node.dead_letters(service) == []
 
 
 async def test_native_code_may_hold_the_gil_for_its_max_silence(

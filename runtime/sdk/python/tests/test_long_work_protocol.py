@@ -357,6 +357,7 @@ async def test_the_trace_of_a_timeout_shows_where_the_thread_of_a_handler_is() -
 
     def call_the_bank() -> None:
         may_end.wait(60)
+        raise ConnectionError
 
     @service.on
     def work(job: Job) -> None:

@@ -124,14 +124,21 @@ async def test_only_an_uncompensated_failure_is_reported_as_step_failed() -> Non
     assert await outcomes_of(Shop(ship=[Fatal()], refund=[DOWN]).order) == "retry dead_letter"
 
 
-@pytest.mark.parametrize(("attempt", "effect"), [(1, "ship"), (2, "refund")])
-async def test_a_crash_counts_as_a_failure_and_a_deploy_does_not(attempt: int, effect: str) -> None:
-    shop = Shop({"attempts": 1})
+@pytest.mark.parametrize("attempt", [1, 2], ids=["deploy", "crash"])
+@pytest.mark.parametrize(
+    ("attempts", "outcome", "effects", "state"),
+    [(1, "unstorable", [], "running"), (2, "dead_letter", ["refund"], "failed")],
+)
+async def test_an_interrupted_call_uses_an_attempt_and_starts_no_compensation(
+    attempt: int, attempts: int, outcome: str, effects: list[str], state: str
+) -> None:
+    shop = Shop({"attempts": attempts}, ship=[DOWN])
     async with leasing_to(service_of(shop.order)) as leases:
         times = {"started_ms": 0, "duration_ms": 0, "attempt": 1}
         leases.steps[0]["ship"] = {"name": "ship", "state": "running"} | times
-        await leases.handle(Job(), attempt=attempt)
-    assert shop.effects == ["charge", effect] and leases.steps[0]["ship"]["outcome_unknown"]
+        assert (await leases.handle(Job(), attempt=attempt))["outcome"] == outcome
+    assert (shop.effects, leases.steps[0]["ship"]["state"]) == (["charge", *effects], state)
+    assert [failed.outcome_unknown for failed in shop.caught] == [True] * len(effects)
 
 
 async def test_a_shutdown_starts_no_compensation_even_if_it_is_caught() -> None:
@@ -325,6 +332,23 @@ async def test_a_timeout_has_an_unknown_outcome(is_blocking: bool) -> None:
     assert failed.value.outcome_unknown and not cx.is_cancelled
 
 
+async def test_a_late_result_counts_unless_the_call_has_learned_of_its_timeout() -> None:
+    cx: TestCx = TestCx()
+
+    def finish(key: str) -> str:
+        time.sleep(0.03)
+        return "all"
+
+    def give_up(key: str) -> str:
+        while not cx.is_cancelled:
+            time.sleep(0.001)
+        return "half"
+
+    assert await asyncio.to_thread(lambda: cx.step("a", finish, timeout=0.01)) == "all"
+    with pytest.raises(StepFailed, match="timeout of 10 ms"):
+        await asyncio.to_thread(lambda: cx.step("b", give_up, attempts=1, timeout=0.01))
+
+
 def test_the_backoff_doubles_up_to_its_limits() -> None:
     def retry_at(failures: int, jitter: float, **options: Any) -> int | None:
         running = Step("a", 0, 0, failures=failures)
@@ -443,12 +467,14 @@ async def test_a_compensation_waits_for_the_thread_of_a_timed_out_call() -> None
         shipped.append(n)
 
     async def ship_all(key: str) -> None:
-        for n in range(3):
-            await asyncio.to_thread(ship, n)
+        await asyncio.to_thread(ship, 0)
+        await asyncio.Event().wait()
 
     with pytest.raises(StepFailed, match="timeout"):
-        await cx.step("ship", ship_all, attempts=1, timeout=0.001)
+        await cx.step("ship", ship_all, attempts=1, timeout=0.02)
     assert shipped == [0]
+    await cx.step("late", lambda key: asyncio.to_thread(ship, 1), attempts=1, timeout=0.02)
+    assert shipped == [0, 1]
 
 
 async def test_concurrent_steps_cannot_share_a_loop_variable() -> None:

@@ -18,6 +18,8 @@ export class ActiveStep {
   startedMs: number | undefined;
   /** Set if this step or an enclosing one has a timeout. */
   signal: AbortSignal | undefined;
+  /** Whether its call has read `cx.signal`. */
+  hasTakenSignal = false;
   /** Its call broke a rule or saw a failed read, so its result must not be recorded. */
   isTainted = false;
   isAwaited = false;
@@ -54,6 +56,11 @@ export class ActiveStep {
   /** Whether nobody will use its call's result. */
   get isFutile(): boolean {
     return this.isTainted || this.#phase === "stuck" || this.signal?.aborted === true;
+  }
+
+  /** Whether its call may return at an abort, with its work half done. It may use an enclosing call's signal. */
+  get mayHeedSignal(): boolean {
+    return this.hasTakenSignal || (this.parent?.mayHeedSignal ?? false);
   }
 
   /** Whether its promise went directly to `Promise.race`. Only the call stack tells that from `Promise.all`. */

@@ -1,6 +1,7 @@
 // One call of a handler, from decoding its events to their outcomes.
 
 import { PagedAnswers } from "./answers.js";
+import { checkBridgedKey } from "./bridged-key.js";
 import { asHandler, inOwnContext } from "./context.js";
 import {
   type CallView,
@@ -28,7 +29,7 @@ import type { Schema } from "./schema.js";
 import type { Loaded } from "./state.js";
 import type { Suspension } from "./step-policy.js";
 import type { StepLog } from "./steps.js";
-import type { Stragglers } from "./stragglers.js";
+import { HOLD_MS_MAX, type Stragglers } from "./stragglers.js";
 import { monotonicMs } from "./time.js";
 import { inSpan, isTracing } from "./tracing.js";
 
@@ -55,7 +56,18 @@ export interface CallHost extends Host {
 export type Work = Pick<
   Call,
   "handler" | "events" | "startedAt" | "deadline" | "start" | "cancel" | "timeOut" | "activity"
-> & { readonly handover?: Handover | undefined };
+> & {
+  readonly handover?: Handover | undefined;
+  /** Absent with a transaction, which its timeout rolls back. */
+  extend?(): boolean;
+};
+
+/** The failure of a call that has timed out, unless it succeeds by `until`. */
+interface Timeout {
+  readonly outcome: Outcome["outcome"];
+  readonly error: string;
+  until: number;
+}
 
 /** The transaction around a call. */
 interface TransactionView {
@@ -83,6 +95,9 @@ export class Call implements CallView {
   #waiters: ((error: unknown) => void)[] | undefined;
   #isAbandoned = false;
   #hasReachedHandler = false;
+  #timeout: Timeout | undefined;
+  /** Set once the outcomes no longer depend on the handler. */
+  #isDecided = false;
 
   constructor(
     private readonly host: CallHost,
@@ -126,7 +141,11 @@ export class Call implements CallView {
   }
 
   get deadline(): number {
-    return this.startedAt + this.timeoutMs;
+    return this.#timeout?.until ?? this.startedAt + this.timeoutMs;
+  }
+
+  get isOverdue(): boolean {
+    return this.#timeout !== undefined && monotonicMs() < this.#timeout.until;
   }
 
   /** Gives an outcome for each event, and never fails. A synchronous handler needs no promise. */
@@ -155,7 +174,14 @@ export class Call implements CallView {
 
   /** Tells the handler to end. Its result no longer counts. */
   cancel(reason: DOMException): void {
-    this.cancellation ??= reason;
+    this.#isDecided = true;
+    if (this.#timeout) this.#timeout.until = -Infinity;
+    this.#abort(reason);
+  }
+
+  #abort(reason: DOMException): void {
+    if (this.cancellation) return;
+    this.cancellation = reason;
     (this.#controller ??= new AbortController()).abort(reason);
     this.host.stragglers.add(
       this.#deliveries.map(({ event }) => event),
@@ -175,16 +201,26 @@ export class Call implements CallView {
     this.#deliveries[0]?.usedSteps?.forbid(action);
   }
 
-  /** Cancels the handler, and gives the outcomes in its place. */
-  timeOut(): Outcome[] {
+  /** Tells the handler of its timeout, and moves the deadline so that it can still succeed. Works only once. */
+  extend(): boolean {
+    if (this.#timeout) return false;
     const steps = this.#deliveries[0]?.usedSteps;
     const place = steps?.current === undefined ? "" : ` in the step "${steps.current.name}"`;
     const outcome = steps?.isStalled ? "unavailable" : "timeout";
     const error = steps?.isStalled
       ? `the cluster has taken no step within the handler's timeout of ${this.timeoutMs} ms`
       : `the handler has exceeded its timeout of ${this.timeoutMs} ms${place}`;
-    this.cancel(new DOMException(error, "TimeoutError"));
+    this.#timeout = { outcome, error, until: monotonicMs() + HOLD_MS_MAX };
+    this.#abort(new DOMException(error, "TimeoutError"));
+    return true;
+  }
+
+  /** Gives the outcomes in the handler's place. A running step's result is still recorded. */
+  timeOut(): Outcome[] {
+    this.extend();
+    this.#isDecided = true;
     this.#renewAttempts();
+    const { outcome, error } = this.#timeout!;
     return this.#parts.map((part) =>
       part instanceof Delivery ? failed(this.host, part.event, outcome, error) : part,
     );
@@ -209,6 +245,7 @@ export class Call implements CallView {
       delivery.data = requests
         ? new PagedAnswers(event.data as EndedAsk, event.answers, requests, delivery.reader)
         : dataOf(event, type?.data);
+      checkBridgedKey(event, type);
     } catch (error) {
       if (isTombstone(event))
         return {
@@ -292,7 +329,16 @@ export class Call implements CallView {
   }
 
   #finish(thrown?: { error: unknown }): Outcome[] {
-    if (this.cancellation) return [];
+    if (this.#isDecided) return [];
+    if (this.#timeout) {
+      // The abort may have caused any error, and a handler that knows of it may return with its work half done.
+      const mayBeCutShort = this.#deliveries.some(
+        (cx) => cx.hasTakenSignal || cx.usedSteps?.isHandlerStuck || cx.forcedFailure,
+      );
+      if (thrown || mayBeCutShort || this.#inner?.size) return this.timeOut();
+      const text = "the handler has finished after its timeout; raise the timeout";
+      logOf(this.host, this.events[0]!).warn(text, { timeoutMs: this.timeoutMs });
+    }
     if (this.#inner?.size && !this.#isAbandoned) {
       const reason = "a hook returned before its handler finished; it must await next()";
       this.cancel(new DOMException(reason, "AbortError"));

@@ -25,6 +25,8 @@ export interface ServiceCx<Resources = {}> {
    * cancelled or lost or a step suspends its attempt (an `AbortError`), and in a task when the service stops. If you read
    * it inside a step's call, it is also aborted at that step's `timeout`.
    * JavaScript cannot stop a function, so pass it to `fetch` and to queries.
+   *
+   * Code that has read it may have stopped early, so its result does not count after a timeout. Other code's does.
    */
   readonly signal: AbortSignal;
   readonly log: Log;

@@ -87,6 +87,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   /** The state, for the library's own use. Handler code goes through `state`. */
   rawState: unknown;
   isStateShared = false;
+  hasTakenSignal = false;
   failure: { error: unknown } | undefined;
   /** Set if the handler gets the state of its key. */
   row: Row | undefined;
@@ -126,7 +127,9 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     return this.#host.client;
   }
   get signal() {
-    return this.#steps?.enclosing?.signal ?? this.#call.signal;
+    const step = this.#steps?.enclosing;
+    (step ?? this).hasTakenSignal = true;
+    return step?.signal ?? this.#call.signal;
   }
   get state() {
     this.#noteStateUse();

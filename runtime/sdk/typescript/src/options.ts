@@ -32,7 +32,7 @@ export type Priority = "low" | "normal" | "high";
 
 /** How a handler's events are processed. A service's policy provides the defaults for its handlers. */
 export interface Policy {
-  /** After this long, the attempt fails and `cx.signal` is aborted. Default: 30 s. */
+  /** After this long, `cx.signal` is aborted. Only a handler that never reads it can still succeed. Default: 30 s. */
   timeout?: Duration;
   retry?: Retry;
   /** How long `RetryIn` may keep an event waiting, from its first failure. Default: 24 hours. */
@@ -53,7 +53,10 @@ export interface Policy {
 export interface ServiceOptions extends Policy {
   /** The number of keys that this process handles concurrently, from 1 to 1,024. Default: 8. */
   workers?: number;
-  /** Where a new service starts reading. Default: `earliest`. */
+  /**
+   * Where a new service starts reading. Without it, the service starts at the earliest retained event, but a stateful or
+   * broadcast service is rejected if retention has deleted earlier events.
+   */
   from?: "earliest" | "latest";
   /** Event types that are acknowledged without a handler, such as the type of a removed handler. */
   ignore?: readonly string[];

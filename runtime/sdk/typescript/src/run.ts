@@ -51,6 +51,8 @@ export class Run implements StepLog {
   /** The index of the first unstarted event. */
   #next = 0;
   #call: Work | undefined;
+  /** Whether the call goes on after its timeout. It is then the last of the run. */
+  #hasTimedOut = false;
   /** Outcomes that wait to share a report with the rest of the run. */
   readonly #finished: Finished[] = [];
   /** Events whose outcomes wait for an interrupted handler to end. */
@@ -101,8 +103,14 @@ export class Run implements StepLog {
   tick(now: number): void {
     const call = this.#call;
     if (!call) return;
-    if (now >= call.deadline) this.#end(call, call.timeOut());
-    if (!this.#call || now - this.startedAt >= RUN_MS_MAX) this.releaseRest();
+    const isLate = now >= call.deadline;
+    if (isLate && call.extend?.()) {
+      this.#hasTimedOut = true;
+      setTimeout(() => this.repeatOverdue(), OVERDUE_AFTER_MS).unref();
+    } else if (isLate) {
+      this.#end(call, call.timeOut());
+    }
+    if (isLate || now - this.startedAt >= RUN_MS_MAX) this.releaseRest();
     this.#askForTick();
   }
 
@@ -140,6 +148,7 @@ export class Run implements StepLog {
   /** Frees the workers of overdue handlers, which a new node counts as busy. */
   repeatOverdue(): void {
     for (const event of this.#withheld ?? []) this.#reportOverdue(event);
+    if (this.#hasTimedOut) for (const event of this.runningEvents) this.#reportOverdue(event);
   }
 
   /** Announces that the running handler may block the event loop until this deadline. */
@@ -303,7 +312,7 @@ export class Run implements StepLog {
 
   #returned(call: Work, outcomes: Outcome[], isDiscarded: boolean): void {
     if (call !== this.#call) return;
-    if (isDiscarded) this.#begin(call.handler, call.events, false);
+    if (isDiscarded && !this.#hasTimedOut) this.#begin(call.handler, call.events, false);
     else this.#end(call, outcomes);
   }
 

@@ -59,8 +59,10 @@ export function policyOf({
 /** Where an attempt picks up a step that has no finished record. */
 export interface Resumption {
   readonly history: StepHistory;
-  /** An interrupted call was the last one that the policy allows. */
-  readonly isExhausted: boolean;
+  /** An interrupted call was the last one that `attempts` allows. */
+  readonly isOutOfAttempts: boolean;
+  /** A call was interrupted, and `retryFor` has passed. */
+  readonly isOutOfTime: boolean;
   /** The remaining backoff. */
   readonly waitMs: number;
 }
@@ -74,18 +76,20 @@ export function resume(
   const wasInterrupted = record?.state === "running";
   const history = {
     calls: record ? (record.calls ?? 1) : 0,
-    failures: record?.failures ?? 0,
+    failures: (record?.failures ?? 0) + (wasInterrupted ? 1 : 0),
     outcome_unknown: wasInterrupted || (record?.outcome_unknown ?? false),
     failing_since_ms: record?.failing_since_ms,
   };
-  // A deploy returns the event under the same attempt number, so it never counts as a failure.
-  if (wasInterrupted && policy.isBounded && record.attempt !== attempt) {
-    history.failures += 1;
-    history.failing_since_ms ??= nowMs;
-    return { history, isExhausted: isExhausted(policy, history, nowMs), waitMs: 0 };
-  }
+  // A deploy returns the event under the same attempt number. It uses a call, but not the time of `retryFor`.
+  const hasCrashed = wasInterrupted && policy.isBounded && record.attempt !== attempt;
+  if (hasCrashed) history.failing_since_ms ??= nowMs;
   const waitMs = (record?.retry_at_ms ?? nowMs) - nowMs;
-  return { history, isExhausted: false, waitMs: waitMs > EARLY_MS_MAX ? waitMs : 0 };
+  return {
+    history,
+    isOutOfAttempts: wasInterrupted && history.failures >= policy.attempts,
+    isOutOfTime: hasCrashed && timeLeftMs(policy, history, nowMs) <= 0,
+    waitMs: waitMs > EARLY_MS_MAX ? waitMs : 0,
+  };
 }
 
 /** Counts a failed call. Without a `retry`, the failure is final. `random` is between 0 and 1. */

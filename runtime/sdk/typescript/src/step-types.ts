@@ -86,7 +86,11 @@ export interface StepOptions {
    * deploy, the event is dead-lettered instead of receiving a result that belongs to other arguments.
    */
   input?: unknown;
-  /** Throws `StepFailed` after this many failed calls. Crashes count; deploys, `Unavailable` and `RetryIn` do not. */
+  /**
+   * The most calls, including interrupted ones. `Unavailable` and `RetryIn` do not count. If the last call fails, the
+   * step throws `StepFailed`. If a deploy, a crash or the handler's timeout interrupts it, the key pauses or the event
+   * becomes a dead letter.
+   */
   attempts?: number;
   /** Throws `StepFailed` if a call still fails this long after the first failure, even with `Unavailable`. */
   retryFor?: Duration;
@@ -96,8 +100,8 @@ export interface StepOptions {
    */
   backoff?: { first?: Duration; last?: Duration };
   /**
-   * Fails a call that takes longer, with an unknown outcome. Read `cx.signal` inside the call and pass it on, because
-   * neither a retry nor a compensation starts before the call has ended.
+   * Fails a call that takes longer, with an unknown outcome. Read `cx.signal` inside the call and pass it on. A call
+   * that does not read it runs to its end, and its result counts.
    */
   timeout?: Duration;
 }

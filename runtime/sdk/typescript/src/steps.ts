@@ -80,8 +80,10 @@ export interface SteppingCall {
   readonly isBatch: boolean;
   readonly isCancellable: boolean;
   readonly hasReturned: boolean;
-  /** Set once the result of the call no longer counts. */
+  /** Set once the handler has been told to end. */
   readonly cancellation: Error | undefined;
+  /** Whether only its timeout has told it so, so that finished work still counts. */
+  readonly isOverdue?: boolean;
   /** Stops waiting for the handler, which awaits a promise that never settles. No step is running. */
   abandon(error: unknown): void;
 }
@@ -93,6 +95,8 @@ interface SteppingCx {
   readonly rawState: unknown;
   /** Whether handler code outside the steps may hold a reference to the state. */
   readonly isStateShared: boolean;
+  /** Whether handler code outside the steps has read `cx.signal`. */
+  readonly hasTakenSignal: boolean;
 }
 
 export interface AnyStepOptions extends StepOptions {
@@ -174,6 +178,11 @@ export class Steps {
   /** Whether a step waits for the cluster, and not for its call. */
   get isStalled(): boolean {
     return this.#nStalled > 0;
+  }
+
+  /** Whether handler code has been given a promise that never settles. */
+  get isHandlerStuck(): boolean {
+    return this.#isHandlerStuck;
   }
 
   /** Resolves when no step is active. It is `undefined` if none is active now. */
@@ -264,7 +273,7 @@ export class Steps {
 
   /** The handler has returned normally. Its ack must not hide a step whose outcome it never saw. */
   checkAwaited(): void {
-    if (this.isOver) return;
+    if (this.suspension || (this.call.cancellation && !this.call.isOverdue)) return;
     for (const step of this.#active) {
       if (step.parent || this.#failed.has(step) || this.hasFinished(step.name)) continue;
       if (step.isRaced) this.#rejectRace(step, "returned");
@@ -347,7 +356,9 @@ export class Steps {
     this.#check(step);
     const earlier = scope?.recorded ?? this.#records!.get(name);
     const record = earlier && isFinished(earlier) ? earlier : await this.#resume(task, earlier);
-    this.#check(step);
+    // A timeout alone holds back no result, because this may be the last step.
+    const hasOnlyTimedOut = !this.suspension && (this.call.isOverdue || !this.call.cancellation);
+    if (!hasOnlyTimedOut || isFailure(record)) this.#check(step);
     // A deploy may add or remove the input of a step, so only two hashes can differ.
     if (record.input_hash && inputHash && record.input_hash !== inputHash)
       throw this.#refuse(
@@ -425,7 +436,7 @@ export class Steps {
         `the step "${step.name}" was not run, because an event can have only ${STEPS_MAX} steps; ${advice}`,
       );
     }
-    const { history, isExhausted, waitMs } = resume(
+    const { history, isOutOfAttempts, isOutOfTime, waitMs } = resume(
       policy,
       earlier,
       this.cx.event.attempt,
@@ -440,7 +451,12 @@ export class Steps {
         error: "the event was cancelled",
       });
     }
-    if (isExhausted) return this.#record(task, { ...history, state: "failed", error: INTERRUPTED });
+    // The `running` record stays, so every attempt stops here until an operator's redrive replaces it.
+    if (isOutOfAttempts)
+      throw this.#refuse(
+        `the step "${step.name}" was interrupted in its last attempt, and may have taken effect; check that, and then retry or redrive the event to call it again`,
+      );
+    if (isOutOfTime) return this.#record(task, { ...history, state: "failed", error: INTERRUPTED });
     if (waitMs > 0) {
       // Sibling steps that are due start first.
       await new Promise((resolve) => setImmediate(resolve));
@@ -480,6 +496,11 @@ export class Steps {
     const message = `the step "${step.name}" exceeded its timeout of ${policy.timeoutMs} ms`;
     const error = new DOMException(message, "TimeoutError");
     timeout.abort(error);
+    if (!step.mayHeedSignal) {
+      const late = await ending;
+      if (late.kind === "returned" && !step.mayHeedSignal)
+        return this.#conclude(task, history, late);
+    }
     try {
       return await this.#conclude(
         task,
@@ -515,7 +536,8 @@ export class Steps {
   /** Records how a call ended. Returns the step's finished record, or suspends the attempt. */
   async #conclude(task: Task, history: StepHistory, ending: CallEnding): Promise<StoredStep> {
     const { step, schema } = task;
-    if (this.call.cancellation) throw ABANDON;
+    const isComplete = ending.kind === "returned" && !step.mayHeedSignal && !this.cx.hasTakenSignal;
+    if (this.call.cancellation && !(this.call.isOverdue && isComplete)) throw ABANDON;
     if (ending.kind === "stuck" || step.isTainted) {
       // The call is not at fault, but the next attempt would mistake a `running` record for a crash.
       const isRunning = this.#records!.get(step.name)?.state === "running";
@@ -525,13 +547,13 @@ export class Steps {
       }
       throw ABANDON;
     }
-    if (ending.kind === "returned") {
+    if (ending.kind === "returned" && !(step.parent?.signal?.aborted && step.mayHeedSignal)) {
       const text = this.#orRefuse(unrecordable(step.name), () =>
         encodeResult(ending.value, schema),
       );
       return this.#record(task, history.calls > 1 ? history : {}, text);
     }
-    if (step.parent?.signal?.aborted) throw ABANDON;
+    if (ending.kind === "returned" || step.parent?.signal?.aborted) throw ABANDON;
     return this.#recordFailure(task, history, ending.error);
   }
 
@@ -587,7 +609,8 @@ export class Steps {
     const head = JSON.stringify(own);
     const json = result ? `${head.slice(0, -1)},"result":${result}}` : head;
     const refusal = result ? unrecordable(name) : `cannot record the step "${name}"`;
-    const response = await this.#send(() => this.call.stepLog.recordStep(event, json), refusal);
+    const request = () => this.call.stepLog.recordStep(event, json);
+    const response = await this.#send(request, refusal, result !== undefined);
     const record = response.step ?? {
       ...own,
       state: own.state ?? "succeeded",
@@ -655,11 +678,14 @@ export class Steps {
     failed[0]!.wake!();
   }
 
-  /** Repeats a request until it is answered or the attempt is interrupted. `refusal` explains a 413. */
-  async #send<T>(request: () => Promise<T>, refusal: string): Promise<T> {
+  /**
+   * Repeats a request until it is answered or the attempt is interrupted. A timeout does not stop one that `hasResult`.
+   * `refusal` explains a 413.
+   */
+  async #send<T>(request: () => Promise<T>, refusal: string, hasResult = false): Promise<T> {
     let nFailures = 0;
     try {
-      while (!this.call.cancellation) {
+      while (!this.call.cancellation || (hasResult && this.call.isOverdue)) {
         try {
           return await request();
         } catch (cause) {

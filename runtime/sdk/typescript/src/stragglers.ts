@@ -1,13 +1,13 @@
 // A straggler is a handler that runs on after its cancellation, and holds up its key meanwhile.
 //
-// After a timeout, its lease keeps the event open, so that no process gets the key. After the loss of a lease, only
-// this process can postpone the key.
+// After a timeout, its lease keeps the event open, so that no process gets the key, and its success still counts. After
+// the loss of a lease, only this process can postpone the key.
 
 import { clearTimeout, setTimeout } from "#platform";
 import type { LeasedEvent, Outcome } from "./protocol.js";
 
 /** A promise may never settle, so its key goes on after this time. */
-const HOLD_MS_MAX = 600_000;
+export const HOLD_MS_MAX = 600_000;
 /** With this many more stragglers than workers, all events wait. */
 const SURPLUS_MAX = 256;
 const RETRY_DELAY_MS = 1_000;

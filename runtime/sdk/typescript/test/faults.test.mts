@@ -151,7 +151,7 @@ suite("faults", () => {
     assert.deepEqual(await node.settled(), ["release"]);
   });
 
-  test("a timeout fails the attempt, although the handler then returns", async (t) => {
+  test("a timeout fails the attempt of a handler that returns at its signal", async (t) => {
     const [node, reasons] = [await ScriptedNode.listen(t), [] as string[]];
     node.grant(add("a", 1), add("a", 2));
     node.start(waiting(reasons, 1));
@@ -247,6 +247,21 @@ suite("faults", () => {
     await until(() => !crash());
   });
 
+  test("a success after the timeout counts, unless the event is cancelled", async (t) => {
+    const [node, slow] = [await ScriptedNode.listen(t), Promise.withResolvers<void>()];
+    const counter = service("counter", { timeout: 1 }).on(Add.withoutReply(), async ({ by }) => {
+      await slow.promise;
+      assert.ok(by > 0);
+    });
+    node.grant(add("a", 1), add("b", 0, { run: 1 }), add("c", 1, { run: 2 }));
+    node.start(counter);
+    await until(() => new Set(node.overdue).size === 3);
+    node.notify("cancel", { service: "counter", token: node.tokens[2] });
+    await until(() => node.overdue.filter((offset) => offset === 2).length > 1);
+    slow.resolve();
+    assert.deepEqual(await node.settled(), ["ack", "timeout", "release"]);
+  });
+
   test("a key waits for a handler that ignores its signal", async (t) => {
     const [node, slow] = [await ScriptedNode.listen(t), Promise.withResolvers<number>()];
     node.start(service("counter", { timeout: 1 }).on(Add, ({ by }) => by || slow.promise));
@@ -258,7 +273,7 @@ suite("faults", () => {
     slow.resolve(0);
     await node.settled();
     node.grant(add("a", 1));
-    assert.deepEqual(await node.settled(), ["timeout", "retry", "release", "ack", "ack"]);
+    assert.deepEqual(await node.settled(), ["ack", "retry", "release", "ack", "ack"]);
     assert.equal(node.outcomes[1].delay_ms, 1_000);
   });
 
@@ -336,7 +351,7 @@ suite("faults", () => {
     node.grant(add("a", 1));
     await until(() => node.heartbeats.length >= 2);
     child.stdin.end();
-    assert.deepEqual(await node.settled(), ["timeout"]);
+    assert.deepEqual(await node.settled(), ["ack"]);
   });
 
   test("a program writes its journal, follows its credential file, and ends on SIGTERM", async (t) => {

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { type TestContext, suite, test } from "node:test";
-import { setImmediate as nextTurn } from "node:timers/promises";
+import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import {
   type Cx,
   Fatal,
@@ -82,7 +82,7 @@ suite("the retry policy of a step", () => {
     assert.equal(retryOf({ retryFor: "3s" }, new Unavailable(), 0, 3_000), "final");
   });
 
-  test("a crash counts as a failure, and a deploy does not", () => {
+  test("a deploy and a crash both use an attempt, but only a crash uses the time", () => {
     const record = {
       name: "a",
       state: "running",
@@ -91,8 +91,15 @@ suite("the retry policy of a step", () => {
       duration_ms: 0,
     } as const;
     for (const attempt of [1, 2]) {
-      const { history, isExhausted } = resume(policyOf({ attempts: 1 }), record, attempt, 0);
-      assert.deepEqual([isExhausted, history.outcome_unknown], [attempt === 2, true]);
+      assert.ok(resume(policyOf({ attempts: 1 }), record, attempt, 0).isOutOfAttempts);
+      const { history, isOutOfAttempts } = resume(policyOf({ attempts: 2 }), record, attempt, 0);
+      assert.deepEqual(
+        [isOutOfAttempts, history.failures, history.outcome_unknown],
+        [false, 1, true],
+      );
+      const failing = { ...record, failing_since_ms: 0 };
+      const { isOutOfTime } = resume(policyOf({ retryFor: 5 }), failing, attempt, 5);
+      assert.equal(isOutOfTime, attempt === 2);
     }
   });
 
@@ -157,9 +164,33 @@ suite("sagas", () => {
     const ship = (cx: Cx) => cx.step("ship", () => hang(cx), { attempts: 1 });
     const { caught, attempt } = await saga(t, ship, { timeout: "1s" });
     assert.match((await attempt()).error, /timeout of 1000 ms in the step "ship"$/);
-    assert.equal(caught.length, 0);
-    assert.equal((await attempt({ attempt: 2 })).outcome, "dead_letter");
-    assert.equal((caught[0] as StepFailed).outcomeUnknown, true);
+    const { outcome, error } = await attempt({ attempt: 2 });
+    assert.deepEqual([outcome, caught], ["unstorable", []]);
+    assert.match(error, /"ship" was interrupted in its last attempt/);
+  });
+
+  test("a call that ignores the step's or the handler's timeout keeps its result", async (t) => {
+    const ship = (cx: Cx) => cx.step("ship", () => sleep(700), { attempts: 1, timeout: 1 });
+    for (const timeout of ["1m", "500ms"] as const) {
+      const { attempt, journal } = await saga(t, ship, { timeout });
+      assert.deepEqual([(await attempt()).outcome, journal()], ["ack", "ship succeeded"]);
+    }
+  });
+
+  test("no step starts after the handler's timeout", async (t) => {
+    const ship = async (cx: Cx) => {
+      await cx.step("pack", () => sleep(700));
+      await cx.step("ship", () => 1);
+    };
+    const { attempt, journal } = await saga(t, ship, { timeout: "500ms" });
+    assert.deepEqual([(await attempt()).outcome, journal()], ["timeout", "pack succeeded"]);
+    assert.equal((await attempt({ attempt: 2 })).outcome, "ack");
+  });
+
+  test("a call that returns at its signal has no result", async (t) => {
+    const ship = (cx: Cx) => cx.step("ship", async () => void (await once(cx.signal, "abort")));
+    const { attempt, journal } = await saga(t, ship, { timeout: "500ms" });
+    assert.deepEqual([(await attempt()).outcome, journal()], ["timeout", ""]);
   });
 
   test("a step's timeout aborts its signal, and the compensation waits for the call", async (t) => {

@@ -146,7 +146,7 @@ class Attempts:
                 self._subscription.refresh()
                 for run in self.runs:
                     run.time_out_if_stuck()
-                    if not run.running:
+                    if run.is_overdue or not run.running:
                         self.report_soon(run)
                 is_quiet, self._has_reported = not self._has_reported, False
                 is_working = any(run.running for run in self.runs)
@@ -213,8 +213,8 @@ class Attempts:
 
     async def _register_schemas(self) -> None:
         for model in self._emitted_types.copy():
-            # The next handler that emits this type tries again.
-            with suppress(Unavailable):
+            # The next handler that emits this type tries again, and `_send` fails a rejected one.
+            with suppress(Refused, Unavailable):
                 await self.process.schemas.register_publisher(model, monotonic() + PATIENCE)
             self._emitted_types.discard(model)
 
@@ -242,6 +242,7 @@ class Attempts:
         if len(body) <= _REPORT_BYTES_MAX or len(outcomes) <= 1:
             try:
                 check_size(body)
+                self.process.schemas.check_outcomes(outcomes)
                 self._follow(await post(body))
                 return False
             except Refused as refused:

@@ -7,6 +7,7 @@ import sys
 import threading
 from asyncio import CancelledError, current_task, wrap_future
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
 from contextlib import nullcontext, suppress
 from functools import lru_cache, partial
 from time import monotonic
@@ -40,6 +41,7 @@ from .failure import (
     StepCancelled,
     StepFailed,
     StepRetry,
+    Suspended,
     Unstorable,
     describe,
     trace_of,
@@ -276,10 +278,16 @@ class Caller:
         try:
             result = running.result() if running.done() else await wrap_future(running)
         except CancelledError as cancellation:
-            self.stragglers.add((cx._delivery for cx in _contexts(offered)), running)
+            contexts = _contexts(offered)
+            self.stragglers.add((cx._delivery for cx in contexts), running)
             if thread_ids and not running.done():
                 cancellation.__traceback__ = _frames_of_handler(thread_ids[0])
-            raise
+            host = contexts[0]._host
+            if host is None or running.cancelled() or not host.outlast_timeout():
+                raise
+            if isinstance(threads, _django.CallThread):
+                threads.interrupt()
+            result = await _late_result(running, host, cancellation)
         # A decorator can hide an `async def` behind a plain function.
         return await result if result is not None and inspect.isawaitable(result) else result
 
@@ -291,6 +299,17 @@ class Caller:
         result = function.call(*offered[function.taken])
         self._was_thread_quick = monotonic() < began + _QUICK
         return result
+
+
+async def _late_result(running: Future[object], host: Host, timeout: CancelledError) -> object:
+    """Waits for a thread that has timed out. Raises `timeout` unless it finishes its work."""
+    with suppress(Exception, Suspended):
+        result = await wrap_future(running)
+        if not host.was_told_to_stop:
+            if task := current_task():
+                task.uncancel()
+            return result
+    raise timeout
 
 
 def _frames_of_handler(thread_id: int) -> TracebackType | None:

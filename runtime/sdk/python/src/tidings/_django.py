@@ -75,14 +75,18 @@ class CallThread(Executor):
             return await start()
         except (asyncio.CancelledError, GeneratorExit):
             is_cancelled = True
-            if self._is_busy:
-                threading.Thread(target=self._cancel_statements, daemon=True).start()
+            self.interrupt()
             raise
         finally:
             self.end()
             # Without this wait, the next call would start another thread with another connection.
             if self.loan and not (is_cancelled or self._is_busy):
                 await asyncio.wait([asyncio.wrap_future(self.loan)])
+
+    def interrupt(self) -> None:
+        """Cancels the thread's running SQL statement, if it has one."""
+        if self._is_busy:
+            threading.Thread(target=self._cancel_statements, daemon=True).start()
 
     def make_current(self) -> None:
         """Sends all blocking code of the current context to this thread."""

@@ -19,7 +19,7 @@ from ._protocol import TIMER_TYPE, StartedStep, flag_nulls, payload_of
 from ._row import Row
 from ._step_log import LeasedStepLog
 from ._steps import StepLog
-from ._stragglers import CLEAN_UP
+from ._stragglers import CLEAN_UP, HOLD_MAX, waits_for_pool
 from ._wire import Delivery, Outcome, Progress, Running
 from .cx import Scope
 from .plan import Handler
@@ -63,9 +63,16 @@ class Run:
 
     Under the lock, an event moves from `_unstarted` through `running` to `_outcomes`. The watchdog
     does that too while the event loop is blocked.
+
+    A call that has timed out stays in `running`, because it may still succeed. One that is
+    interrupted, or whose transaction has timed out, cannot. Either is the last call of its run.
     """
 
     # Few runs need these, so the others do not pay for setting them.
+    has_timed_out = False
+    was_told_to_stop = False
+    # The call goes on after its timeout, so the node should replace its worker.
+    is_overdue = False
     _is_interrupted = False
     _is_cancelled = False
     _fenced: frozenset[str] = frozenset()
@@ -97,7 +104,12 @@ class Run:
     @property
     def has_outcomes(self) -> bool:
         """Outcomes wait for the last start, because a rejected ack invalidates later events."""
-        return bool(self._outcomes) and not self._unstarted
+        return (bool(self._outcomes) or self.is_overdue) and not self._unstarted
+
+    @property
+    def may_succeed(self) -> bool:
+        """Whether the running call's success would count."""
+        return not (self._is_interrupted or self.was_told_to_stop)
 
     @property
     def is_settled(self) -> bool:
@@ -113,6 +125,13 @@ class Run:
     def step_log(self, delivery: Delivery) -> StepLog:
         return LeasedStepLog(self, delivery.token, self._caller, self._owner.process)
 
+    def outlast_timeout(self) -> bool:
+        if self._is_interrupted or not self.has_timed_out:
+            return False
+        self.is_overdue = True
+        self._owner.report_soon(self)
+        return True
+
     def tokens(self) -> list[str]:
         with self._lock:
             return [*self._outcomes, *(it.token for it in (*self.running, *self._unstarted))]
@@ -125,9 +144,11 @@ class Run:
         return [Running(it.token, for_ms, self.progress, name, started_ms) for it in self.running]
 
     def outcomes(self) -> list[Outcome]:
-        """An interrupted handler that still runs is `overdue`, so that its key waits for it."""
+        """A cancelled handler that still runs is `overdue`, so that its key waits for it."""
         with self._lock:
             outcomes = list(self._outcomes.values())
+            if self.is_overdue:
+                outcomes += [Outcome(event.token, "overdue") for event in self.running]
         if self._caller.stragglers.holds:
             return [Outcome(it.token, "overdue") if self._is_overdue(it) else it for it in outcomes]
         return outcomes
@@ -143,6 +164,8 @@ class Run:
     def abandon(self) -> None:
         """Lets the events expire, which the node counts as a crash."""
         with self._lock:
+            self._is_interrupted = True
+            self.running = []
             self._outcomes.clear()
 
     async def flush(self, deadline: float) -> bool:
@@ -189,10 +212,14 @@ class Run:
                 self._unstarted.clear()
 
     def time_out_if_stuck(self) -> None:
-        """Fails a call that its timeout could not cancel."""
-        if self.running and monotonic() > self._deadline + CLEAN_UP:
-            self.release_unstarted()
-            self._caller.stragglers.add(self.running, self.task)
+        """Marks a call that its timeout could not cancel. Fails it once it cannot succeed."""
+        late_by = monotonic() - self._deadline
+        if not self.running or late_by <= CLEAN_UP:
+            return
+        self._time_out()
+        self.is_overdue = True
+        self._is_interrupted |= late_by > HOLD_MAX
+        if self._is_interrupted:
             self._end_interrupted(
                 "; the event loop is blocked, or the handler ignores its cancellation"
             )
@@ -200,6 +227,7 @@ class Run:
     def stop(self) -> None:
         """Cancels the handler, and releases all open events without waiting for it."""
         self.release_unstarted()
+        self._is_interrupted = True
         self._cancel_task()
         self._finish([released(delivery) for delivery in self.running])
 
@@ -236,6 +264,9 @@ class Run:
                         outcomes = [await caller.call_one(handler, first, scope, self._row, self)]
                     if self._is_interrupted:
                         return
+                    if self.has_timed_out:
+                        outcomes = list(map(self._late_outcome, deliveries, outcomes))
+                        break
                 if first.given_up and outcomes[0].outcome == "unavailable":
                     await asyncio.sleep(min(_REACTION_PAUSE, (self._deadline - monotonic()) / 4))
                 self._finish(outcomes)
@@ -247,7 +278,7 @@ class Run:
                     if owner.slow_runs.get(slot) is self:
                         del owner.slow_runs[slot]
             self.release_unstarted()
-            if self._is_interrupted:
+            if self._is_interrupted or self.has_timed_out:
                 self._end_interrupted(cancellation=sys.exception())
             elif self.running:
                 reason = "the task of the handler was cancelled or has crashed"
@@ -326,12 +357,36 @@ class Run:
         time_left = self._deadline - monotonic()
         self._timer = asyncio.get_running_loop().call_later(time_left, self._on_timeout)
 
-    def _on_timeout(self) -> None:
+    def _on_timeout(self, was_waiting: bool = False) -> None:
+        if self._is_cancelled:
+            return
         if monotonic() < self._deadline:
             return self._set_timeout()
-        if not self._is_interrupted:
-            self._is_interrupted = True
-            self._cancel_task()
+        self._time_out()
+        # A cancellation would not stop a pool's work, and only discard it. So an `async def` gets
+        # another timeout after that work. A `def` handler's caller catches the cancellation itself.
+        handler = self._caller.handler_of(self.running[0]) if self.running else None
+        is_waiting = bool(handler and handler.function.is_async) and waits_for_pool(self.task)
+        if (is_waiting or was_waiting) and self.outlast_timeout():
+            delay = max(self._timeout, CLEAN_UP)
+            self._timer = self.task.get_loop().call_later(delay, self._on_timeout, is_waiting)
+        else:
+            self.task.cancel()
+
+    def _time_out(self) -> None:
+        self.release_unstarted()
+        if not self.has_timed_out:
+            self._caller.stragglers.add(self.running, self.task)
+            self._is_interrupted |= self._owner.inbox is not None
+            self.has_timed_out = True
+
+    def _late_outcome(self, event: Delivery, outcome: Outcome) -> Outcome:
+        """Only a success counts after the timeout, which may have caused any failure."""
+        if outcome.outcome != "ack" or not self.may_succeed:
+            return timed_out(event, self._scope, self._timeout)
+        text = "%s has finished %s@%d after its timeout of %g s; raise the handler's timeout"
+        log.warning(text, self._scope.service, event.topic, event.offset, self._timeout)
+        return outcome
 
     def _cancel_task(self) -> None:
         self._caller.stragglers.add(self.running, self.task)

@@ -35,8 +35,8 @@ class Frame:
     # False in a plain thread, which inherits no context variables and cannot know its parents.
     has_context: bool
     deadline: float = math.inf
-    # The call timed out while it waited for a thread, and is cancelled when that thread returns.
-    must_cancel: bool = False
+    # The call has learned of a step's timeout, so it may return with its work half done.
+    was_told_to_stop: bool = False
     # How many steps wait for their siblings, among this step and its inner steps.
     n_waiting: int = 0
     # The call may have caught a suspension and returned a fallback, which must not be recorded.

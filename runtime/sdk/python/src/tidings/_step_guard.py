@@ -10,7 +10,6 @@ Methods and SQL statements are intercepted. Changes to mutable objects are found
 """
 
 import asyncio
-import math
 import types
 from collections.abc import Awaitable, Callable, Generator
 from copy import deepcopy
@@ -100,8 +99,7 @@ class Guard:
                     reject(frame, action)
 
     def wait(self, frame: Frame, awaitable: Awaitable[object]) -> Awaitable[object]:
-        is_watched = self._snapshot is not None or frame.deadline < math.inf
-        return self._watch(frame, awaitable) if is_watched else awaitable
+        return awaitable if self._snapshot is None else self._watch(frame, awaitable)
 
     @types.coroutine
     def _watch(self, frame: Frame, awaitable: Awaitable[object]) -> Generator[Any, Any, object]:
@@ -125,8 +123,6 @@ class Guard:
                 yield awaited
             except BaseException as error:
                 thrown = error
-            if frame.must_cancel:
-                frame.must_cancel, thrown = False, asyncio.CancelledError()
 
     def _state(self) -> object:
         return self._snapshot().get(CHANGES_STATE) if self._snapshot else None

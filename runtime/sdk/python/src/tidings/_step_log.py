@@ -33,6 +33,11 @@ _encode = msgspec.json.Encoder().encode
 
 class StepRun(Protocol):
     task: asyncio.Task[None]
+    has_timed_out: bool
+    was_told_to_stop: bool
+
+    @property
+    def may_succeed(self) -> bool: ...
 
     @property
     def last_request_at(self) -> float: ...
@@ -54,7 +59,13 @@ class LeasedStepLog:
         return self._process.drain_deadline
 
     def is_interrupted(self) -> bool:
-        return self._caller.stragglers.is_handling(self._token)
+        if not (self._run.has_timed_out or self._caller.stragglers.is_handling(self._token)):
+            return False
+        self._run.was_told_to_stop = True
+        return True
+
+    def takes_late_result(self) -> bool:
+        return self._run.may_succeed and self._caller.stragglers.is_handling(self._token)
 
     async def open(self) -> OpenSteps:
         """A step may depend on its run's earlier events, so their outcomes go first."""

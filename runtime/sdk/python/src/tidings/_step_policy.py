@@ -56,6 +56,19 @@ class StepPolicy:
     def has_own_backoff(self) -> bool:
         return self.is_bounded or self.backoff_ms is not None
 
+    def check_attempts_left(self, earlier: Step | None) -> None:
+        """Raises `Unstorable` if the last call that `attempts` allows was interrupted.
+
+        Its `running` record stays, so every attempt stops here until a redrive replaces it.
+        """
+        if earlier is None or earlier.state != "running" or self.attempts is None:
+            return
+        if earlier.failures + 1 >= self.attempts:
+            raise Unstorable(
+                f"the step {earlier.name!r} was interrupted in its last attempt, and may have "
+                "taken effect; check that, and then retry or redrive the event to call it again"
+            )
+
     def before_call(self, name: str, earlier: Step | None, attempt: int, now_ms: int) -> Step:
         """The next call's `running` record, or a `failed` one if crashes exhausted the policy."""
         record = Step(name, now_ms, 0, state="running")
@@ -65,8 +78,10 @@ class StepPolicy:
         record.failures = earlier.failures
         record.failing_since_ms = earlier.failing_since_ms
         record.outcome_unknown = earlier.outcome_unknown or earlier.state == "running"
-        # A deploy returns the event under the same attempt number, so it never counts.
-        if earlier.state == "running" and self.is_bounded and earlier.attempt != attempt:
+        if earlier.state == "running" and earlier.attempt == attempt:
+            # A deploy keeps the attempt's number. It uses a call, but not the time of `retry_for`.
+            record.failures += 1
+        elif earlier.state == "running" and self.is_bounded:
             record = _with_failure(record, now_ms, is_counted=True)
             if self._is_exhausted(record, now_ms):
                 return replace(record, state="failed", error=_INTERRUPTED, calls=earlier.calls)

@@ -71,8 +71,16 @@ class MemoryHost:
     step: StartedStep | None = None
     loop: None = None
     drain_deadline: None = None
+    has_timed_out: bool = False
+    was_told_to_stop: bool = False
 
     def is_interrupted(self) -> bool:
+        return False
+
+    def takes_late_result(self) -> bool:
+        return False
+
+    def outlast_timeout(self) -> bool:
         return False
 
     def step_log(self, delivery: Delivery) -> Self:

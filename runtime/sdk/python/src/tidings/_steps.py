@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from ._blocking_io import complete
 from ._protocol import StartedStep, is_finished
 from ._step_attempt import Attempt, Frame, running_loop, yield_to_siblings
-from ._step_guard import Guard, waits_for_thread
+from ._step_guard import Guard
 from ._step_policy import StepPolicy, cancelled, remaining_backoff, suspended
 from ._step_testing import StepProbe
 from ._step_values import (
@@ -37,6 +37,7 @@ from ._step_values import (
     result_type,
     step_key,
 )
+from ._stragglers import CLEAN_UP, waits_for_pool
 from ._wire import Delivery, OpenSteps, Progress, Step
 from .errors import ServiceError, Unavailable
 from .failure import (
@@ -74,7 +75,13 @@ class StepLog(Protocol):
         """When the stop of the instance interrupts the call. It is `None` before a stop."""
 
     def is_interrupted(self) -> bool:
-        """Whether a timeout, shutdown, cancellation or stale token has cancelled the handler."""
+        """Whether a timeout, shutdown, cancellation or stale token has cancelled the handler.
+
+        The caller must stop its work if so.
+        """
+
+    def takes_late_result(self) -> bool:
+        """Whether only a timeout has cancelled the handler, and that has cut no work short."""
 
     async def open(self) -> OpenSteps: ...
 
@@ -88,8 +95,14 @@ class Host(Protocol):
     progress: Progress | None
     # The newest step that is running.
     step: StartedStep | None
+    has_timed_out: bool
+    # The handler has learned that it must stop, so it may return with its work half done.
+    was_told_to_stop: bool
 
     def step_log(self, delivery: Delivery) -> StepLog: ...
+
+    def outlast_timeout(self) -> bool:
+        """Keeps the cancelled call open if its success would still count. Returns whether so."""
 
 
 @dataclass(slots=True)
@@ -284,6 +297,8 @@ class Steps:
         record.input_hash = spec.input_hash
         if self._is_cancelled(spec.name, opened):
             record = cancelled(record, earlier)
+        else:
+            spec.policy.check_attempts_left(earlier)
         if is_finished(record):
             return await self._record(record)
         if earlier and (backoff := remaining_backoff(earlier, self._now_ms())):
@@ -370,7 +385,8 @@ class Steps:
                 await self._stop_if_suspended(frame)
             raise
         # The call may have turned an interruption or a suspension into an error or a fallback.
-        self._raise_if_over()
+        if error is not None or not self._log.takes_late_result():
+            self._raise_if_over()
         self.guard.check_copy(frame)
         if frame.is_suspended:
             await self._stop_if_suspended(frame)
@@ -378,13 +394,16 @@ class Steps:
         if isinstance(error, Unstorable | Skip):
             raise error
         running.duration_ms = self._now_ms() + 1 - running.started_ms
-        if monotonic() >= frame.deadline:
+        if monotonic() >= frame.deadline and (error is not None or frame.was_told_to_stop):
             running.outcome_unknown = True
             error = TimeoutError(
                 f"the step {spec.name!r} exceeded its timeout of {spec.policy.timeout_ms} ms"
             )
         if error is not None:
             return await self._record_error(spec, running, error)
+        if frame.was_told_to_stop:
+            # The timeout of an enclosing step has cut the call short.
+            raise Interrupted
         self.attempt.abandon_inner_steps(frame)
         try:
             result = Raw(encode_result(spec.adapter, value))
@@ -422,16 +441,21 @@ class Steps:
             return await self.guard.wait(frame, awaitable)
         loop, timeout = asyncio.get_running_loop(), asyncio.timeout(None)
 
-        def expire() -> None:
+        limit = frame.deadline - monotonic()
+        timer: asyncio.TimerHandle
+
+        def expire(was_waiting: bool = False) -> None:
+            nonlocal timer
             # An event loop's timer can fire slightly early.
             frame.deadline = -math.inf
-            # A cancellation would leave the thread running beside the retry or the compensation.
-            if waits_for_thread(awaitable):
-                frame.must_cancel = True
+            # A cancellation would discard the pool's work, and leave it running beside the retry.
+            is_waiting = waits_for_pool(frame.task)
+            if is_waiting or was_waiting:
+                timer = loop.call_later(max(limit, CLEAN_UP), expire, is_waiting)
             else:
                 timeout.reschedule(loop.time())
 
-        timer = loop.call_later(frame.deadline - monotonic(), expire)
+        timer = loop.call_later(limit, expire)
         try:
             async with timeout:
                 return await self.guard.wait(frame, awaitable)
@@ -472,7 +496,8 @@ class Steps:
             return await request()
 
         async def send() -> _Result:
-            self._raise_if_over()
+            if not self._log.takes_late_result():
+                self._raise_if_over()
             task = asyncio.current_task()
             assert task
             self.attempt.tasks.append(task)

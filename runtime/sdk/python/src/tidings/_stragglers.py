@@ -1,11 +1,13 @@
 """A straggler is a handler that runs on after its cancellation, and holds up its key meanwhile.
 
-After a timeout, its event stays open, so that no process gets the key. Once its token is stale,
-only this process can postpone the key.
+After a timeout, its event stays open, so that no process gets the key, and its success still
+counts. Once its token is stale, only this process can postpone the key.
 """
 
 import threading
 from collections.abc import Iterable
+from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass
 from time import monotonic
 from typing import Protocol
@@ -15,7 +17,7 @@ from ._wire import Delivery, Outcome
 # The seconds that a cancelled handler gets to clean up before it counts as a straggler.
 CLEAN_UP = 1.0
 # A handler may never end, so its key goes on after so many seconds.
-_HOLD_MAX = 600.0
+HOLD_MAX = 600.0
 _RETRY_DELAY_MS = 1_000
 
 
@@ -51,7 +53,7 @@ class Stragglers:
         tokens = frozenset(delivery.token for delivery in deliveries)
         with self._lock:
             active = [hold for hold in self.holds if hold.is_active]
-            self.holds = [*active, _Hold(work, keys, tokens, monotonic() + _HOLD_MAX)]
+            self.holds = [*active, _Hold(work, keys, tokens, monotonic() + HOLD_MAX)]
 
     def is_handling(self, token: str) -> bool:
         return any(token in hold.tokens and hold.is_active for hold in self.holds)
@@ -66,6 +68,22 @@ class Stragglers:
             return None
         reason = "a cancelled handler of this key is still running"
         return Outcome(delivery.token, "retry", reason, delay_ms=_RETRY_DELAY_MS)
+
+
+def waits_for_pool(future: object) -> bool:
+    """Whether a task awaits work that has started in a pool, which no cancellation can stop.
+
+    `to_thread` and `run_in_executor` both use `wrap_future`, whose callback refers to that work.
+    asyncio has no public way to it. If these attributes change, the task is simply cancelled.
+    """
+    for callback, _ in getattr(future, "_callbacks", None) or ():
+        for cell in getattr(callback, "__closure__", None) or ():
+            # A variable may not be assigned yet.
+            with suppress(ValueError):
+                if isinstance(cell.cell_contents, Future) and cell.cell_contents.running():
+                    return True
+    awaited = getattr(future, "_children", None) or [getattr(future, "_fut_waiter", None)]
+    return any(waits_for_pool(inner) for inner in awaited if inner is not None)
 
 
 def _key_of(delivery: Delivery) -> str:

@@ -50,8 +50,8 @@ def _watch(
             n_stuck_beats = 0
             complete(transport.close())
             continue
-        # A call leaves `running` when it has exceeded its timeout.
-        n_stuck_beats = 0 if any(run.running for run in runs) else n_stuck_beats + 1
+        has_time_left = any(run.running and not run.has_timed_out for run in runs)
+        n_stuck_beats = 0 if has_time_left else n_stuck_beats + 1
         if n_stuck_beats == _STUCK_BEATS_MAX:
             _end_hang(runs, loop_thread, owns_process)
         for service in services:

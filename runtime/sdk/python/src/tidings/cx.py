@@ -110,16 +110,17 @@ class StepOptions(TypedDict, total=False):
     Without `attempts` or `retry_for`, only `Fatal` leads to `StepFailed`.
 
     Attributes:
-        attempts: Raises `StepFailed` after this many failed calls. Crashes and timeouts count.
-            Deploys, `Unavailable` and `RetryIn` do not.
+        attempts: The most calls, including interrupted ones. `Unavailable` and `RetryIn` do not
+            count. If the last call fails, the step raises `StepFailed`. If a deploy, a crash or the
+            handler's timeout interrupts it, the key pauses or the event becomes a dead letter.
         retry_for: Raises `StepFailed` if the step still fails this long after its first failure.
         backoff: The initial and maximum delay, `(1, 60)` by default. The delay doubles after each
             failure, and jitter shortens it by up to half. A step with none of these three options
             uses its handler's retry policy.
         timeout: Cancels a call after this time, as a failure with an unknown outcome. Python
             cannot stop a thread, so give blocking I/O its own timeout too. A blocking call fails
-            when it returns, or at its next `cx.progress` or `cx.raise_if_cancelled`. That includes
-            a call that awaits `asyncio.to_thread`.
+            at its next `cx.progress` or `cx.raise_if_cancelled`. If it returns first, its result
+            counts. That includes a call that awaits `asyncio.to_thread`.
     """
 
     attempts: int | None
@@ -260,12 +261,22 @@ class Cx(Generic[State, Db]):
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether the call is over, or the enclosing step has timed out.
+        """Whether the call is over or has timed out, or the enclosing step has timed out.
 
-        A thread cannot be interrupted, so `def` handlers poll this.
+        A thread cannot be interrupted, so `def` handlers poll this. Once it has been true, a
+        `return` does not count as a success, because the work may be half done.
         """
+        host = self._host
+        if self._has_ended or (host and host.has_timed_out):
+            if host:
+                host.was_told_to_stop = True
+            return True
         frame = self._steps.attempt.frame if self._steps else None
-        return self._has_ended or (frame is not None and frame.is_overdue)
+        if frame is None or not frame.is_overdue:
+            return False
+        for step in frame.lineage:
+            step.was_told_to_stop |= step.is_overdue
+        return True
 
     def raise_if_cancelled(self) -> None:
         """Raises `Interrupted` if `is_cancelled` is true, as `step` and `progress` do."""

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal, TypeAlias, TypedDict
 
 from ._answer_reader import AnswersType
+from ._bridged_key import check_bridged_key
 from ._decimals import parser_of
 from ._protocol import TIMER_TOPIC_PREFIX, is_tombstone, payload_of
 from ._wire import Delivery
@@ -87,7 +88,7 @@ class HandlerOptions(TypedDict, total=False):
     """The keyword arguments of a handler's decorator.
 
     Attributes:
-        timeout: Cancels a call after this long, which fails the attempt.
+        timeout: Cancels a call after this long. The attempt fails, unless it finishes regardless.
         max_silence: How long the process may go without sending heartbeats during a call, as when
             native code holds the GIL. After that, its events move to other instances, which counts
             as a crash. The default is the timeout, but at most 30 s. The limit is 24 hours.
@@ -172,9 +173,11 @@ class Handler:
 
     def decode(self, delivery: Delivery) -> object:
         """The argument of the function. Raises an exception if the payload does not fit."""
-        if self.takes_tombstones and is_tombstone(delivery):
-            return None
-        return self.parse(payload_of(delivery))
+        is_deleted = self.takes_tombstones and is_tombstone(delivery)
+        event = None if is_deleted else self.parse(payload_of(delivery))
+        if delivery.unchecked_key:
+            check_bridged_key(delivery, event)
+        return event
 
     def reads(self, topic: str) -> bool:
         """Whether the topic or the pattern of the handler matches."""

@@ -38,8 +38,15 @@ final class Worker {
     Outcome handle(Attempt attempt) throws Exception;
   }
 
-  /** A cancelled task is done at once, so {@code returned} tracks the handler itself. */
-  private record Job(Attempt attempt, FutureTask<Outcome> task, CompletableFuture<Void> returned) {
+  /**
+   * A cancelled task is done at once and drops its result, so {@code result} and {@code returned}
+   * track the handler itself.
+   */
+  private record Job(
+      Attempt attempt,
+      FutureTask<?> task,
+      CompletableFuture<Outcome> result,
+      CompletableFuture<Void> returned) {
     void interrupt() {
       task.cancel(true);
     }
@@ -148,8 +155,9 @@ final class Worker {
         interrupted.add(older);
       }
     }
-    var task = new FutureTask<>(() -> handler.handle(attempt));
-    var job = new Job(attempt, task, new CompletableFuture<>());
+    var result = new CompletableFuture<Outcome>();
+    var task = new FutureTask<>(() -> result.complete(handler.handle(attempt)));
+    var job = new Job(attempt, task, result, new CompletableFuture<>());
     jobs.put(attempt.token(), job);
     threads.execute(
         () -> {
@@ -173,7 +181,11 @@ final class Worker {
     job.task().run();
     Thread.interrupted(); // An interrupt for the handler must not abort its report.
     try {
-      return job.task().get();
+      // A result after the timeout counts too. The node rejects it if the token is stale.
+      if (!job.result().isDone()) {
+        job.task().get();
+      }
+      return job.result().join();
     } catch (CancellationException e) {
       log("handler interrupted", job.attempt().position());
       return job.hasTimedOut()
