@@ -84,6 +84,9 @@ fn respond<T>(asked: Result<T, AskError>) -> Response<T> {
         Ok(reply) => Ok(Json(reply)),
         // The request is stored, and a repeat waits for the same reply.
         Err(error @ AskError::Timeout { .. }) => Err((StatusCode::ACCEPTED, error.to_string())),
+        Err(error @ AskError::Publish(PublishError::IdInUse { .. })) => {
+            Err((StatusCode::CONFLICT, error.to_string()))
+        }
         Err(error) => Err(unavailable(error)),
     }
 }

@@ -120,13 +120,14 @@ fn only_a_transaction_that_commits_publishes(it: &Ledger) {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn topic_source_and_id_tell_a_repeat_from_a_new_event() {
+fn topic_source_id_and_key_tell_a_repeat_from_a_new_event() {
     let postgres = Postgres::started();
     let mut it = all_services(&postgres);
     a_seek_to_the_start_changes_nothing(&it);
     a_redrive_behind_a_later_event_of_its_key_takes_effect(&it);
     equal_ids_of_two_sources_both_take_effect(&it);
     an_event_that_is_stored_twice_takes_effect_once(&it);
+    equal_ids_of_two_keys_both_take_effect_once(&it);
     a_seek_upstream_emits_the_same_ids(&it);
     a_restore_reuses_offsets_and_emits_the_same_ids(&mut it);
 }
@@ -162,6 +163,24 @@ fn an_event_that_is_stored_twice_takes_effect_once(it: &Ledger) {
     it.handle(&event);
     it.handle(&with(event, "deliver_at", "100ms"));
     it.assert_once("again", 1, 2);
+}
+
+/// Bob's event is scheduled, so the topic accepts its ID. Cy has a row like those of the first release.
+fn equal_ids_of_two_keys_both_take_effect_once(it: &Ledger) {
+    it.handle(&with(entry("ada"), "id", "3"));
+    it.handle(&with(with(entry("bob"), "id", "3"), "deliver_at", "100ms"));
+    it.assert_once("bob", 1, 1);
+    it.sql.run(
+        "insert into tidings.inbox (consumer_group, topic, source, id, reply)
+         select unnest('{ledger, plain}'::text[]), 'entries', '', '4', '\"cy\"'",
+    );
+    it.handle(&with(entry("cy"), "id", "4"));
+    for group in ["ledger", "plain", "careless"] {
+        it.node.run(&format!("service seek {group} --topic entries --to start"));
+    }
+    for (name, n_events) in [("ada", 1), ("bob", 1), ("cy", 0)] {
+        it.assert_once(name, n_events, 2);
+    }
 }
 
 fn a_seek_upstream_emits_the_same_ids(it: &Ledger) {

@@ -167,7 +167,13 @@ impl Plain {
         let mut client = self.db.pool().get().await.unavailable()?;
         let tx = client.transaction().await.unavailable()?;
         tx.batch_execute(settings).await?;
-        if tx.execute(claim, &[&group, &topic, &source, &id]).await? == 0 {
+        let key = String::from_utf8_lossy(cx.key()).into_owned();
+        let kind = cx.event_type().to_owned();
+        let is_emitted = cx.header("causationid").is_some();
+        let claimed =
+            tx.query_one(claim, &[&group, &topic, &source, &id, &kind, &key, &is_emitted]).await?;
+        let source: String = claimed.get("row_source");
+        if !claimed.get::<_, bool>("is_new") {
             let row = tx.query_one(find_reply, &[&group, &topic, &source, &id]).await?;
             return Ok(serde_json::from_str(row.get(0))?);
         }

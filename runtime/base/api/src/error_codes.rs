@@ -72,11 +72,13 @@ codes! {
          ID` before you publish them again";
 
     // T014: ids and positions.
-    AMBIGUOUS_ID = "T0145" 409 Never "id is ambiguous"
-        "select one of the events with `topic` and `source`, or with --topic and --source; nothing was done";
+    AMBIGUOUS_ID = "T0145" 409 Never "selection is ambiguous"
+        "select one of them with `topic`, `source` or `owner`, or with --topic, --source or --owner; nothing was done";
     OTHER_HISTORY = "T0146" 409 Never "position is from another history"
         "a restore, a recovery or a topic removal may have rolled back events that you have seen; read again from \
          `start`, or omit the position; nothing was done";
+    ID_IN_USE = "T0147" 409 Never "id is in use by a different event"
+        "give each event its own ID, and reuse an ID only to retry the same event; nothing was stored";
 
     // T015: the quotas of credentials.
     QUOTA_EXCEEDED = "T0150" 429 SameRequest "credential exceeds its quota"
@@ -179,6 +181,8 @@ codes! {
         "pass the leased event's `ticket` unchanged; nothing was done";
     BAD_ASK = "T0322" 422 Never "invalid ask"
         "fix the ask as described in the detail; nothing was done";
+    RENAMED_FIELD = "T0326" 422 Never "schema renames an optional field"
+        "docs/reference/events.md shows how to rename a field; nothing was changed";
     NOT_CANCELLABLE = "T0329" 403 Never "handler is not cancellable"
         "set the handler's `cancellable` option, or ask one of the service's operators; nothing was changed";
     NOT_LIVE = "T0330" 503 SameRequest "process cannot recover"

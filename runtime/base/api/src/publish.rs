@@ -18,7 +18,7 @@ use crate::open_enum::open_enum;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = NewEvent))]
 #[serde(deny_unknown_fields)]
 pub struct EventBody<'a> {
-    /// The event ID, a UUIDv7 by default. If you set your own, events with the same ID are deduplicated for ten
+    /// The event ID, a UUIDv7 by default. If you set your own, a retry with it is deduplicated for ten
     /// minutes.
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]

@@ -115,6 +115,17 @@ impl Event {
         self.header(CAUSE).is_some()
             && Uuid::try_parse(self.id()).is_ok_and(|id| matches!(id.get_version_num(), 7 | 8))
     }
+
+    /// The key that tells it apart from other events with its ID and type. It is empty for a derived ID, because
+    /// repeated work may choose another key, such as a random one.
+    pub fn identifying_key(&self) -> &[u8] {
+        if self.has_derived_id() { &[] } else { self.key() }
+    }
+
+    /// A hash of its type and its [identifying key](Self::identifying_key). It is stored, so it must never change.
+    pub fn type_and_key_hash(&self) -> u64 {
+        hash(0, &[self.kind().as_bytes(), self.identifying_key()]) as u64
+    }
 }
 
 fn hash(seed: u128, fields: &[&[u8]]) -> u128 {

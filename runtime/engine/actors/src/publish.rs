@@ -45,7 +45,7 @@ use crate::telemetry::spans::{self, OpenSpans, PublishSpans};
 /// publishing.
 ///
 /// The log drops an event that is a duplicate by its [`DuplicateCheck`]; a broker that stores the topic
-/// gets every event. `checks` has an item for each event, or is empty if all ids are generated.
+/// gets every event. If an event reuses an ID, the call fails with [`PublishError::IdInUse`]. `checks` has an item for each event, or is empty if all ids are generated.
 #[derive(Clone)]
 pub struct RawPublisher {
     inner: Arc<Inner>,
@@ -245,7 +245,10 @@ impl RawPublisher {
         match self.push(topic, events, checks, permit)? {
             Pending::Log { idx, waiting } => {
                 let batch = waiting.await?;
-                Ok((idx..).take(events.len()).map(|idx| batch.event(idx)).collect())
+                let stored: Vec<_> =
+                    (idx..).take(events.len()).map(|idx| batch.event(idx)).collect();
+                check_accepted(&stored)?;
+                Ok(stored)
             }
             Pending::Store(result) => Ok(result.await?.into_iter().map(Into::into).collect()),
         }
@@ -294,7 +297,12 @@ impl RawPublisher {
         let records = records.finish(topic, ProducerId::NONE, Sequence::new(0)).into();
         let check_capacity = || self.check_capacity(topic, EventTiming::Scheduled);
         match self.run_patiently(Command::Schedule { records }.into(), check_capacity).await {
-            Ok(CommandReply::Scheduled(duplicates)) => Ok(duplicates),
+            Ok(CommandReply::Scheduled(duplicates)) => {
+                match duplicates.iter().find(|event| event.original == Duplicate::ID_IN_USE) {
+                    Some(reused) => Err(PublishError::IdInUse { idx: reused.idx as usize }),
+                    None => Ok(duplicates),
+                }
+            }
             Err(CommandError::Refused(refused)) => Err(refused.into()),
             Err(CommandError::NotProposed) => Err(PublishError::Unavailable),
             Ok(_) | Err(CommandError::Call(_) | CommandError::Unknown) => {
@@ -450,6 +458,18 @@ fn check_all(events: &[NewEvent<'_>]) -> Result<usize, PublishError> {
     if n_bytes > SECTION_BYTES_MAX { Err(PublishError::TooLarge { n_bytes }) } else { Ok(n_bytes) }
 }
 
+/// Checks that the log has rejected no event of one publish.
+fn check_accepted(stored: &[StoredEvent]) -> Result<(), PublishError> {
+    for (idx, event) in stored.iter().enumerate() {
+        match event.position.offset.get() {
+            Duplicate::REFUSED => return Err(Refused::TooManyOpenRequests.into()),
+            Duplicate::ID_IN_USE => return Err(PublishError::IdInUse { idx }),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
 impl fmt::Debug for RawPublisher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RawPublisher").finish_non_exhaustive()
@@ -480,7 +500,11 @@ impl Future for RawReceipt {
     fn poll(mut self: Pin<&mut Self>, ctx: &mut Context<'_>) -> Poll<Self::Output> {
         let stored = match &mut self.pending {
             Pending::Log { idx, waiting } => {
-                ready!(Pin::new(waiting).poll(ctx)).and_then(|batch| Ok(batch.checked_event(*idx)?))
+                ready!(Pin::new(waiting).poll(ctx)).and_then(|batch| {
+                    let stored = batch.event(*idx);
+                    check_accepted(&[stored])?;
+                    Ok(stored)
+                })
             }
             Pending::Store(result) => ready!(Pin::new(result).poll(ctx)).and_then(|positions| {
                 positions.first().map(|&position| position.into()).ok_or(PublishError::Unknown)

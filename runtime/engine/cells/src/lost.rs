@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::layout::headers::{CAUSE, SOURCE};
 use tidings_types::layout::records::Event;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -46,8 +47,14 @@ fn is_emitted(event: &Event) -> bool {
     event.header(CAUSE).is_some()
 }
 
+/// A hash that is equal for an event and its repeats. Events with another type or key may share a chosen ID.
 pub(crate) fn name_of(topic: &str, event: &Event) -> u64 {
-    hash(&[topic, event.id(), event.header(SOURCE).unwrap_or_default()].map(str::as_bytes))
+    let id = [topic, event.id(), event.header(SOURCE).unwrap_or_default()].map(str::as_bytes);
+    if event.check == DuplicateCheck::Id {
+        hash(&id) ^ event.type_and_key_hash()
+    } else {
+        hash(&id)
+    }
 }
 
 /// The hash by which the events that a handler emits name the event with this id as their cause.
@@ -61,4 +68,35 @@ fn content_of(event: &Event) -> u64 {
 
 fn hash(fields: &[&[u8]]) -> u64 {
     fields.iter().fold(0, |seed, field| xxh3_64_with_seed(field, seed))
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::event::NewEvent;
+    use tidings_types::id::{ProducerId, Sequence, TopicId};
+    use tidings_types::layout::headers;
+    use tidings_types::layout::records::{RecordsBuilder, only_event};
+
+    use super::*;
+
+    #[test]
+    fn a_chosen_id_does_not_leave_out_an_event_with_another_type_or_key() {
+        let emitted = |kind, key, payload| {
+            let headers = &headers::encode([(CAUSE, "cause")].into_iter()).unwrap();
+            let mut records = RecordsBuilder::with_capacity(0);
+            let event = NewEvent { id: "7", kind, key, time_ms: 0, headers, payload };
+            records.push_with(&event, DuplicateCheck::Id);
+            only_event(records.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0))).unwrap()
+        };
+        let mut lost = LostEvents::default();
+        lost.insert("orders", &emitted("placed.v1", b"ada", b"1"));
+        for (event, expected) in [
+            (emitted("placed.v1", b"ada", b"1"), Likeness::Same),
+            (emitted("placed.v1", b"ada", b"2"), Likeness::Changed),
+            (emitted("placed.v1", b"bob", b"1"), Likeness::New),
+            (emitted("paid.v1", b"ada", b"1"), Likeness::New),
+        ] {
+            assert_eq!(lost.compare("orders", &event), expected, "{event:?}");
+        }
+    }
 }

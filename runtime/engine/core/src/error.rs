@@ -53,6 +53,12 @@ pub enum PublishError {
     /// The events were sent, but there was no reply in time. They may or may not be stored.
     #[error("no reply within {PUBLISH_TIMEOUT:?}: the event may or may not be stored")]
     Unknown,
+    /// An event has the ID of a recent or an earlier event, and another type or key. No event is stored.
+    #[error("the ID is in use by an event with another type or key")]
+    IdInUse {
+        /// Index of the first such event among those that were published together.
+        idx: usize,
+    },
     /// The broker that stores the topic does not accept an event.
     #[error("broker rejected the event: {reason}")]
     RefusedByBroker {
@@ -77,7 +83,9 @@ impl PublishError {
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::BadEvent(error) => error.retry(),
-            Self::TooLarge { .. } | Self::RefusedByBroker { .. } => RetryClass::Never,
+            Self::TooLarge { .. } | Self::IdInUse { .. } | Self::RefusedByBroker { .. } => {
+                RetryClass::Never
+            }
             Self::NoSuchTopic { .. } => RetryClass::AfterRefresh,
             Self::Busy | Self::StorageFull | Self::Unavailable | Self::Stopping => {
                 RetryClass::SameRequest
@@ -99,6 +107,7 @@ impl PublishError {
             Self::Unavailable => "T0125",
             Self::Stopping => "T0126",
             Self::Unknown => "T0127",
+            Self::IdInUse { .. } => "T0147",
             Self::Refused(Refused::QuotaExceeded(_) | Refused::TooManyOpenRequests) => "T0150",
             Self::RefusedByBroker { .. } | Self::Refused(_) => "T0128",
         }
@@ -127,6 +136,7 @@ mod tests {
             (PublishError::Unavailable, "T0125", RetryClass::SameRequest),
             (PublishError::Stopping, "T0126", RetryClass::SameRequest),
             (PublishError::Unknown, "T0127", RetryClass::Unknown),
+            (PublishError::IdInUse { idx: 0 }, "T0147", RetryClass::Never),
             (PublishError::from(Refused::Malformed), "T0128", RetryClass::Never),
         ];
         for (error, code, retry) in expected {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tidings_types::duplicate::Duplicate;
-use tidings_types::effect::{OffsetRange, Refused};
+use tidings_types::effect::OffsetRange;
 use tidings_types::offset::{EventPosition, Offset};
 
 /// The result of a batch that the log has accepted. Cheap to clone, because each publisher gets a clone.
@@ -29,17 +29,8 @@ impl StoredBatch {
         Self { offset_range, duplicates: (!duplicates.is_empty()).then(|| duplicates.into()) }
     }
 
-    /// As [`StoredBatch::event`], for an event that may be a request.
-    ///
-    /// # Errors
-    /// If the log has refused this request alone.
-    pub fn checked_event(&self, idx: u32) -> Result<StoredEvent, Refused> {
-        let event = self.event(idx);
-        let is_refused = event.is_duplicate && event.position.offset.get() == Duplicate::REFUSED;
-        if is_refused { Err(Refused::TooManyOpenRequests) } else { Ok(event) }
-    }
-
-    /// The result of the event with this index in the batch.
+    /// The result of the event with this index in the batch. A rejected event is a duplicate whose offset is one of the
+    /// constants of [`Duplicate`].
     pub fn event(&self, idx: u32) -> StoredEvent {
         let duplicates = self.duplicates.as_deref().unwrap_or_default();
         let n_before = duplicates.partition_point(|duplicate| duplicate.idx < idx);

@@ -24,12 +24,12 @@ use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tracing::info;
-use xxhash_rust::xxh3::Xxh3;
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer};
 use crate::extra_headers::add_extra_headers;
 use crate::message::Message;
+use crate::record_ids::content_hash;
 
 /// The timeout for one batch: longer than connecting, waiting for all confirmations, and the
 /// longest pause.
@@ -267,7 +267,10 @@ impl<W: Writer> Sender<W> {
         let config = &self.bridge.config;
         let message_of = |event: &Event| {
             let mut message = Message::of(&event.as_new(), &config.topic, &W::BINDING);
-            message.content_hash = content_hash(event);
+            message.content_hash = match event.check {
+                DuplicateCheck::Id => Some(event.type_and_key_hash()),
+                check => content_hash(&event.as_new(), check),
+            };
             add_extra_headers(&mut message, config);
             message
         };
@@ -352,25 +355,6 @@ impl<W: Writer> Sender<W> {
             self.bridge.status.connected(wall_ms());
         }
     }
-}
-
-/// A hash of the parts that the duplicate check of an event compares besides its id and its source, if there are any.
-fn content_hash(event: &Event) -> Option<u64> {
-    let time_ms = match event.check {
-        DuplicateCheck::Off | DuplicateCheck::Id => return None,
-        DuplicateCheck::Content => 0,
-        DuplicateCheck::ContentAndTime => event.time_ms,
-    };
-    let mut hash = Xxh3::new();
-    hash.update(&time_ms.to_le_bytes());
-    for part in [event.kind().as_bytes(), event.key(), event.payload()]
-        .into_iter()
-        .chain(event.broker_keys())
-    {
-        hash.update(&(part.len() as u64).to_le_bytes());
-        hash.update(part);
-    }
-    Some(hash.digest())
 }
 
 #[cfg(test)]

@@ -26,6 +26,8 @@ FROZEN = {
     "0001_initial.sql": "b1f43c67a4314e94",
     "0002_emit.py": "fa3b07f4fbc39aee",
     "0002_emit.sql": "fb2ca7926e862730",
+    "0003_claim.py": "2a99981332ec961c",
+    "0003_claim.sql": "bbd7dae7e9756d7b",
 }
 
 # What each release's schema, and its `0001_initial`, had in addition to today's `0001_initial`.
@@ -88,7 +90,20 @@ class Database:
         # These lines hold a random key.
         return [line for line in lines if not line.startswith(("\\restrict", "\\unrestrict"))]
 
-    def assert_a_service_can_emit(self) -> None:
+    def rows(self) -> list[list[tuple[Any, ...]]]:
+        """Everything that a release has stored, without the columns that were added since."""
+        inbox = "select consumer_group, topic, source, id, handled_at, reply from tidings.inbox"
+        tables = [f"table tidings.{name}" for name in ("outbox", "outbox_log", "relay")]
+        return [self.run(sql) for sql in (inbox, *tables, "table tidings.outbox_seq_seq")]
+
+    def claim(
+        self, id: str, type: str = "placed.v1", key: str = "ada", is_emitted: bool = False
+    ) -> tuple[Any, ...]:
+        arguments = f"'shop', 'orders', 'web', '{id}', '{type}', '{key}', {is_emitted}"
+        return self.run(f"select * from tidings.claim({arguments})", role="service")[0]
+
+    def assert_a_service_can_claim_and_emit(self) -> None:
+        assert self.claim("7") == self.claim("7", "paid.v1") == (False, "web"), "an old row"
         assert self.run(EMIT, role="service") == [(None,)]
         assert self.run("select data from tidings.outbox where topic = 'totals'") == [(2,)]
 
@@ -125,12 +140,12 @@ def test_migrate_upgrades_the_database_of_a_release(release: str, server: Server
     if ADDITIONS[release]:
         for database in (old, new):
             database.run("grant execute on function tidings.emit to service")
-    rows = old.dump("--data-only")
+    rows = old.rows()
 
     old.migrate()
     assert old.dump("--schema-only") == new.dump("--schema-only")
-    assert old.dump("--data-only") == rows
-    old.assert_a_service_can_emit()
+    assert old.rows() == rows
+    old.assert_a_service_can_claim_and_emit()
 
 
 def test_the_migrations_can_be_reversed(server: Server) -> None:
@@ -147,12 +162,32 @@ def test_outbox_sql_upgrades_the_database_of_a_release(release: str, server: Ser
         database.run("alter default privileges revoke execute on functions from public")
     old.run((MIGRATIONS / "0001_initial.sql").read_text() + ADDITIONS[release] + GRANTS + ROWS)
     new.run(outbox_sql())
-    rows = old.dump("--data-only")
+    rows = old.rows()
 
     old.run(outbox_sql())
     assert old.dump("--schema-only") == new.dump("--schema-only")
-    assert old.dump("--data-only") == rows
-    old.assert_a_service_can_emit()
+    assert old.rows() == rows
+    old.assert_a_service_can_claim_and_emit()
+
+
+def test_a_claim_tells_apart_events_that_share_an_id(server: Server) -> None:
+    database = Database(server)
+    database.run(outbox_sql())
+    events = [("placed.v1", "ada"), ("paid.v1", "ada"), ("placed.v1", "bob")]
+    assert database.claim("7") == (True, "web")
+    database.run("update tidings.inbox set handled_at = '2020-01-01'")
+    # Other systems remember the IDs that derive from these sources.
+    sources = ["web", "web 3a8bfcc7b361d318", "web e4ff50d97ceb819d"]
+    assert [database.claim("7", *event) for event in events[1:]] == [
+        (True, source) for source in sources[1:]
+    ]
+    database.run("delete from tidings.inbox where handled_at < '2021-01-01'")
+    assert [database.claim("7", *event) for event in events] == [
+        (False, source) for source in sources
+    ]
+
+    derived = "01a2b4e4-b6f9-7581-917b-16545c0c6905"
+    assert [database.claim(derived, *event, True)[0] for event in events] == [True, True, False]
 
 
 def test_the_documented_wrapper_for_alembic_works(server: Server) -> None:

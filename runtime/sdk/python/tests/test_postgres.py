@@ -105,6 +105,29 @@ async def emitters(node: TestNode) -> Counter[str]:
     return Counter(done.text for done in await node.published(Done))
 
 
+async def test_two_keys_that_share_an_id_get_their_own_effects_and_replies(
+    server: Server, sources: Sources, tidings_node: StartNode
+) -> None:
+    name, source = next(iter(sources.items()))
+    service = tidings.Service(name, database=tidings.Postgres(source))
+
+    @service.on
+    async def answer(job: AskedJob, cx: tidings.Cx) -> int:
+        cx.emit(Done(text=job.key))
+        return len(job.key)
+
+    # The first outcome is discarded, so each reply comes from the inbox.
+    node = await tidings_node(service, repeat_every_event=True, outbox=server.url)
+    for key in ("ada", "bobby", "ada", "bobby"):
+        assert await node.ask(service, AskedJob(key=key), id="invoice-1", timeout=60) == len(key)
+        with pytest.raises(tidings.IdInUse):
+            await node.ask(service, AskedJob(key="cy"), id="invoice-1", timeout=60)
+        await node.advance(minutes=15, timeout=120)
+    assert await emitters(node) == {"ada": 1, "bobby": 1}
+    events = (await operate(node, "GET", "/v1/topics/results/events"))["events"]
+    assert len({event["id"] for event in events}) == 2
+
+
 async def test_through_pgbouncer_a_repeat_changes_nothing_and_two_sources_may_share_an_id(
     server: Server, tidings_node: StartNode
 ) -> None:

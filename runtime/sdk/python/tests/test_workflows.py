@@ -65,7 +65,7 @@ async def test_runs_complete_fail_and_are_cancelled_despite_crashes(
     node.fail_step("charge", times=2)
     run = await node.start_workflow("orders", Order(), id="o-1")
     await node.start_workflow("orders", Order(), id="o-1")
-    with pytest.raises(tidings.RunNotFound, match="unique per topic"):
+    with pytest.raises(tidings.IdInUse, match="another type or key"):
         await node.start_workflow("orders", Order(key="b"), id="o-1")
     with pytest.raises(ValueError, match="run's key"):
         await run.signal(Job(key="b"))

@@ -81,7 +81,7 @@ pub trait Event: Sized + Send + Sync + 'static {
     /// Decodes the payload.
     ///
     /// # Errors
-    /// A [`DecodeError`] if the bytes are not a valid payload for this type. The event then becomes a dead letter.
+    /// A [`DecodeError`] if the bytes are not a valid payload for this type. The event is then not retried.
     fn decode(payload: &[u8]) -> Result<Self, DecodeError>;
 
     /// Decodes the payload of an earlier version, which has the wire name `event_type`.
@@ -148,10 +148,11 @@ pub trait Event: Sized + Send + Sync + 'static {
     /// # }
     /// ```
     ///
-    /// A topic deduplicates events by ID, regardless of their type and payload. It remembers an ID for ten minutes,
-    /// unless the cluster receives more than 10,000 IDs per second. Events with different `source` headers are never
-    /// duplicates of each other. An emitted event's source is its service, and it is dropped if it is a duplicate.
-    /// Topics in an external broker are not deduplicated.
+    /// An event with the same ID, type and key as a recent one in its topic is a duplicate, whatever its payload. With
+    /// another type or key, publishing fails with [`PublishError::IdInUse`](crate::publish::PublishError::IdInUse). A
+    /// topic remembers an ID for ten minutes, unless the cluster receives more than 10,000 IDs per second. Each
+    /// `source` header has its own IDs. An emitted event's source is its service, and it is dropped if it is a
+    /// duplicate. Topics in an external broker are not deduplicated.
     ///
     /// An ID must be 1 to 255 visible ASCII characters. Publishing rejects any other ID.
     fn with_id(self, id: impl Display) -> WithId<Self> {

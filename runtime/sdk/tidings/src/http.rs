@@ -98,6 +98,10 @@ impl IntoResponse for PublishError {
                 ErrorResponse::new(error_codes::BAD_EVENT, self.to_string())
             }
             Self::Topic { .. } => ErrorResponse::new(error_codes::UNAVAILABLE, self.to_string()),
+            Self::IdInUse { .. } => ErrorResponse::new(error_codes::ID_IN_USE, self.to_string()),
+            Self::RenamedField { .. } => {
+                ErrorResponse::new(error_codes::RENAMED_FIELD, self.to_string())
+            }
             // The caller may be a stranger. The gateway adds the cause for those who may see it.
             Self::Stall { error, .. } => return Self::clone(error).into_response(),
         };

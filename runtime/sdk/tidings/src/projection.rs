@@ -58,8 +58,9 @@
 //! `tidings service seek SERVICE --topic TOPIC --to start`.
 
 use std::fmt;
-use std::fs::create_dir_all;
+use std::fs::DirBuilder;
 use std::io::ErrorKind;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -93,8 +94,8 @@ const _: () = assert!(
 
 /// Tables in a redb file. Cheap to clone; all clones share the file.
 ///
-/// It remembers the IDs of the last million events or more, and applies events with the same topic, ID and header
-/// `source` once. An event that a handler emits again after a seek is applied again, unless the handler sets its ID
+/// It remembers the IDs of the last million events or more, and applies events with the same topic, ID, type, key and
+/// header `source` once. An event that a handler emits again after a seek is applied again, unless the handler sets its ID
 /// explicitly. The tables `seen` and `seen_before` hold these IDs, and `seen_in` their cluster; all other names are
 /// free.
 #[derive(Clone)]
@@ -245,7 +246,8 @@ impl Projection {
 
     fn open_file(&self) -> Result<Database, redb::Error> {
         if let Some(parent) = self.file.parent() {
-            create_dir_all(parent)?;
+            // A data directory that somebody else has created may be open to other accounts.
+            DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
         }
         // Without the check, redb trusts the file and may panic when it reads a corrupted page.
         let database = Database::builder().set_check_integrity_on_open(true).create(&self.file)?;
@@ -307,6 +309,11 @@ fn new_events<E>(
     let mut new = Vec::with_capacity(batch.len());
     for item in batch {
         let id = unique_id(&item);
+        // Files of earlier releases have the id alone, which matches every type and key.
+        if seen_before.get(&*id)?.is_some() || seen.get(&*id)?.is_some() {
+            continue;
+        }
+        let id = format!("{id}\n{:016x}", item.delivery.event.type_and_key_hash());
         if seen_before.get(&*id)?.is_none() && seen.insert(&*id, ())?.is_none() {
             new.push(item);
         }
@@ -314,7 +321,7 @@ fn new_events<E>(
     Ok(new)
 }
 
-/// The text by which a repeat of an event is recognized. Programs choose their ids independently of each other, so an
+/// An event's id with its scope. Programs choose their ids independently of each other, so an
 /// id alone does not identify an event. Topics and ids have no spaces.
 fn unique_id<E>(item: &Item<E>) -> String {
     let event = &item.delivery.event;

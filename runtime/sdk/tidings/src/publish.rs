@@ -4,6 +4,7 @@ use std::any::TypeId;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::slice;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
@@ -11,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use parking_lot::{Mutex, RwLock};
 use serde::Serialize;
 use tidings_actors::cluster::CancelScheduled;
-use tidings_actors::error::CommandError;
+use tidings_actors::error::{CommandError, SchemaError};
 use tidings_actors::process::ProcessHandle;
 use tidings_actors::publish;
 use tidings_actors::status::condition::Condition;
@@ -26,7 +27,6 @@ use tidings_types::limits::{PUBLISH_REFUSED_PAUSE, PUBLISH_TIMEOUT};
 use tidings_types::name::TopicName;
 use tidings_types::offset::{EventPosition, Offset};
 use tidings_types::seam::millis;
-use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 
 use crate::codec::{EncodeError, check_unchanged};
@@ -58,7 +58,7 @@ pub struct Published<T = &'static str> {
     pub partition: u32,
     /// Offset of the event in its topic, or in that partition.
     pub offset: Offset,
-    /// Whether the topic already had an event with this [ID](Event::with_id), in which case nothing was stored and the
+    /// Whether this was a retry of an event [with an ID](Event::with_id), in which case nothing was stored and the
     /// offset is the earlier event's. In JSON, this is `"duplicate": true`, or absent.
     #[serde(rename = "duplicate", skip_serializing_if = "std::ops::Not::not")]
     pub is_duplicate: bool,
@@ -126,7 +126,7 @@ pub struct Publisher {
     /// type writes it.
     topics: Arc<RwLock<BTreeMap<TypeId, TopicId>>>,
     /// The types that it has written into rows of an outbox.
-    announced: Arc<Mutex<BTreeMap<TypeId, Arc<OnceCell<()>>>>>,
+    announced: Arc<Mutex<BTreeMap<TypeId, Arc<outbox::Announcement>>>>,
     /// The publisher's name, for operators: the name of a service, or `http`.
     source: Arc<str>,
     /// Whether it belongs to the context of a worker.
@@ -163,6 +163,8 @@ impl Publisher {
     /// # Errors
     /// - [`PublishError::Encode`] if the event cannot be encoded.
     /// - [`PublishError::TopicName`] or [`PublishError::Topic`] if its topic cannot be created.
+    /// - [`PublishError::RenamedField`] if a handler knows one of its optional fields by another name.
+    /// - [`PublishError::IdInUse`] if a recent event with another type or key has its ID.
     /// - [`PublishError::Node`] if it exceeds 1 MiB, its key 1 KiB or its headers 16 KiB, or if the
     ///   cluster does not confirm it in time.
     ///
@@ -183,7 +185,10 @@ impl Publisher {
         self.submit_erased(event).await
     }
 
-    async fn submit_erased(&self, event: &dyn Outgoing) -> Result<Receipt, PublishError> {
+    pub(crate) async fn submit_erased(
+        &self,
+        event: &dyn Outgoing,
+    ) -> Result<Receipt, PublishError> {
         let event_type = event.event_type();
         let topic = self.topic_of(&event_type).await?;
         let encoded = EncodedEvent::of(event)?;
@@ -239,7 +244,7 @@ impl Publisher {
         let id = self.id_or_new(event.chosen_id(), time_ms.max(self.wall_ms()));
         let new = [encoded.event(&id, time_ms)];
         let duplicates = self.node.schedule(topic, &new, &[id.duplicate_check()]).await;
-        let duplicate = duplicates.map_err(|error| self.explained(error))?.pop();
+        let duplicate = duplicates.map_err(|error| self.failed(error, &id))?.pop();
         encoded.put_back();
         let time_ms = duplicate.map_or(time_ms, |duplicate| duplicate.original);
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(time_ms);
@@ -298,7 +303,8 @@ impl Publisher {
             checks.push(id.duplicate_check());
         }
         let stored = self.node.publish_all(topic, &new, &checks).await;
-        let stored = stored.map_err(|error| self.explained(error))?;
+        let stored = stored
+            .map_err(|error| PublishError::of_events(error, &ids, self.handle.condition()))?;
         let mut all = Vec::with_capacity(events.len());
         for (id, stored) in ids.into_iter().zip(stored) {
             all.push(published(id, E::TOPIC, stored));
@@ -343,7 +349,7 @@ impl Publisher {
         event.check().map_err(tidings_core::error::PublishError::from)?;
         let topic = self.find_or_create(&name).await?;
         let stored = self.node.publish(topic, &event, id.duplicate_check()).await;
-        let stored = stored.map_err(|error| self.explained(error))?;
+        let stored = stored.map_err(|error| self.failed(error, &id))?;
         Ok(published(id, name.to_string(), stored))
     }
 
@@ -378,9 +384,21 @@ impl Publisher {
         }
         let name = topic_name(event_type.topic, event_type.name)?;
         let id = self.find_or_create(&name).await?;
-        self.handle.offer_schema(id, name, event_type.name, event_type.schema, &self.source);
-        self.topics.write().insert(event_type.id, id);
-        Ok(id)
+        let offer =
+            self.handle.offer_schema(id, name, event_type.name, event_type.schema, &self.source);
+        // Boxed, because only a type's first event gets here, and the futures of all others should stay small.
+        let offered = Box::pin(timeout(PUBLISH_TIMEOUT, offer)).await;
+        match offered.unwrap_or(Err(CommandError::NotProposed.into())) {
+            Ok(()) => {
+                self.topics.write().insert(event_type.id, id);
+                Ok(id)
+            }
+            Err(SchemaError::RenamedField(reason)) => Err(PublishError::RenamedField { reason }),
+            Err(SchemaError::Command(source)) => {
+                let topic = event_type.topic.to_owned();
+                Err(self.explained(PublishError::Topic { topic, source }))
+            }
+        }
     }
 
     fn known_topic(&self, event_type: TypeId) -> Option<TopicId> {
@@ -412,6 +430,11 @@ impl Publisher {
                 result => return result,
             }
         }
+    }
+
+    /// The error of publishing the event with this ID.
+    fn failed(&self, error: NodeError, id: &EventId) -> PublishError {
+        PublishError::of_events(error, slice::from_ref(id), self.handle.condition())
     }
 
     fn explained(&self, error: impl Into<PublishError>) -> PublishError {
@@ -456,7 +479,9 @@ impl Future for Receipt {
         let result = Pin::new(&mut self.receipt).poll(ctx);
         result.map(|stored| match stored {
             Ok(stored) => Ok(published(self.id.clone(), self.topic, stored)),
-            Err(error) => Err(PublishError::explained(error, &self.condition)),
+            Err(error) => {
+                Err(PublishError::of_events(error, slice::from_ref(&self.id), &self.condition))
+            }
         })
     }
 }

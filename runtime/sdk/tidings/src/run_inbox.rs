@@ -92,8 +92,9 @@ async fn run_transaction(
     let context = &worker_context.context;
     let event = cx.metadata.clone();
     let row = InboxRow { group: context.service(), event: &event };
-    let transaction = match row.claim(database, cx.emitted.is_for_dead_letter, timeout).await? {
-        Claim::New(transaction) => transaction,
+    let claim = row.claim(database, cx.emitted.is_for_dead_letter, timeout).await?;
+    let (transaction, source) = match claim {
+        Claim::New { transaction, source } => (transaction, source),
         Claim::Known(None) => return Ok(()),
         Claim::Known(Some(column)) => return replay(column, &mut cx.emitted, &event, context),
     };
@@ -106,7 +107,7 @@ async fn run_transaction(
     let mut db_cx = DbCx { cx: of_call, transaction };
     let handled = call(service, handler, worker_context, &mut db_cx).await;
     cx.emitted = db_cx.cx.emitted;
-    row.finish(*db_cx.transaction, handled, &mut cx.emitted, context.publisher()).await
+    row.finish(*db_cx.transaction, &source, handled, &mut cx.emitted, context.publisher()).await
 }
 
 /// Calls a handler or a reaction. A call consumes its event, so each transaction decodes it again.

@@ -156,6 +156,8 @@ interface Publication {
   deadline: number;
   /** The registration of their schema, if it still runs. */
   offer: Promise<void> | undefined;
+  /** Their type, unless they are raw. */
+  type?: EventType;
 }
 
 /** The wait for the reply to a stored request. */
@@ -424,7 +426,7 @@ export class Client {
    * ```
    *
    * @throws {DataError} if the event has no key.
-   * @throws {RunError} if the topic already has this ID, but the service has no such run for this key.
+   * @throws {IdInUse} if an event with another type or key has recently used the ID.
    */
   async startWorkflow<Start extends EventType>(
     service: ServiceRef,
@@ -435,11 +437,8 @@ export class Client {
     const event = encodeEvent(type, data, options);
     if (!event.key) throw new DataError(`${type.type} needs a key to start a workflow`);
     const publication = this.#prepare(type, [event], options);
-    const { duplicate } = await this.#store(publication);
-    const run = this.workflowRun(service, type, event.key, publication.ids[0]!);
-    // The earlier event with this ID may have had another key, so that no run starts.
-    if (duplicate && options.id !== undefined) await run.status(options);
-    return run;
+    await this.#store(publication);
+    return this.workflowRun(service, type, event.key, publication.ids[0]!);
   }
 
   /** Returns a handle to an existing run, which any process may have started. Does not send a request. */
@@ -600,9 +599,11 @@ export class Client {
   async #writeToOutbox(type: EventType, event: NewEvent, within: object): Promise<string> {
     event.id ??= newEventId();
     injectTrace(event);
-    await outbox.write(within, outbox.toRows([event]));
     this.#registry.offerUntilAnswered(type);
+    this.#registry.check([type]);
+    await outbox.write(within, outbox.toRows([event]));
     await this.#registry.waitBriefly();
+    this.#registry.check([type]);
     return event.id;
   }
 
@@ -673,6 +674,7 @@ export class Client {
   #prepare(type: EventType, events: NewEvent[], options: CallOptions): Publication {
     const publication = this.#publication(type.topic, events, options);
     publication.offer = this.#registry.offer(type);
+    publication.type = type;
     return publication;
   }
 
@@ -697,9 +699,11 @@ export class Client {
     }
   }
 
-  async #store({ topic, ids, request, deadline, offer }: Publication): Promise<PublishResponse> {
+  async #store(publication: Publication): Promise<PublishResponse> {
+    const { topic, ids, request, deadline, offer, type } = publication;
     // The schema goes first, because its previous version might refuse the events.
     if (offer) await endsWithin((deadline - monotonicMs()) / 2, offer);
+    if (type && this.#registry.hasRejections) this.#registry.check([type]);
     try {
       let response;
       try {

@@ -159,10 +159,11 @@ export interface Problem {
 
 /** The code of a retry whose first attempt the cluster may have forgotten. */
 const IDS_FORGOTTEN = "T0139";
+const ID_IN_USE = "T0147";
 
 /** A node rejected the request, or no node responded in time. */
 export class RequestError extends Error {
-  override readonly name = "RequestError";
+  override readonly name: string = "RequestError";
   /** The HTTP status, if there was a response. */
   readonly status: number | undefined;
   /** The stable error code, such as `T0129`, if the response came from a node. */
@@ -193,6 +194,16 @@ export class RequestError extends Error {
     if (this.code === IDS_FORGOTTEN) return false;
     return this.status === undefined || this.status >= 500 || [408, 429].includes(this.status);
   }
+}
+
+/** An event with another type or key has recently used this ID, so nothing was stored. */
+export class IdInUse extends RequestError {
+  override readonly name = "IdInUse";
+}
+
+/** The error for a node's response. */
+export function errorOf(problem: Problem): RequestError {
+  return problem.code === ID_IN_USE ? new IdInUse(problem) : new RequestError(problem);
 }
 
 /** Whether a running job should wait this error out. Some proxies answer 404 while they have no backend. */

@@ -81,7 +81,10 @@ export type DataOf<E extends EventType> = Output<E["data"]>;
 
 /** The optional parts of a new event. */
 export interface EventFields {
-  /** Your own event ID, of 1 to 255 visible ASCII characters. A topic deduplicates events by ID for ten minutes. */
+  /**
+   * Your own event ID, of 1 to 255 visible ASCII characters. A retry with it is deduplicated for ten minutes, and
+   * publishing it with another type or key throws `IdInUse`.
+   */
   id?: string | undefined;
   /** At most 16 KiB. */
   headers?: Readonly<Record<string, string>> | undefined;
@@ -153,7 +156,7 @@ export function encodeRaw(topic: string, { type, key, id, headers, data }: RawEv
     : { ...event, data: toJson(data, "data") };
 }
 
-function keyOf({ key, data: schema, type }: EventType, data: Json): string | undefined {
+export function keyOf({ key, data: schema, type }: EventType, data: Json): string | undefined {
   if (!key) return undefined;
   const field = (name: string) => isRecord(data) && data[name];
   let value;

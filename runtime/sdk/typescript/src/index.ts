@@ -42,6 +42,7 @@ export {
   AskFailed,
   DataError,
   Fatal,
+  IdInUse,
   PlanError,
   RequestError,
   RetryIn,

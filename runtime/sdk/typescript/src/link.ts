@@ -1,6 +1,6 @@
 // A link carries requests to one URL. This file has what its kinds share: the socket, plain HTTP, and `fetch`.
 
-import { type Problem, RequestError, describe } from "./errors.js";
+import { type Problem, RequestError, describe, errorOf } from "./errors.js";
 import { isRecord, parse } from "./json.js";
 import { linkToText } from "./payload.js";
 import type { Grant } from "./protocol.js";
@@ -58,7 +58,7 @@ export function headersOf(request: Request): Request["headers"] {
 /** The body of a successful response, or else its error. */
 export function resultOf(url: string, status: number, text: string): unknown {
   const body = parseBody(text);
-  return status < 300 && body ? body : new RequestError(problemOf(url, status, body));
+  return status < 300 && body ? body : errorOf(problemOf(url, status, body));
 }
 
 /** The error of a request without a response. */

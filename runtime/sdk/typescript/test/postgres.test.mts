@@ -101,6 +101,26 @@ function versionOf(name: string): string {
   return JSON.parse(readFileSync(`${root}/node_modules/${name}/package.json`, "utf8")).version;
 }
 
+test("two keys that share an id get their own effects and replies", async (t) => {
+  const key = (name: string) => name;
+  const Bill = event({ topic: "bills", type: "bill.v1", key, data: z.string(), reply: z.string() });
+  const billing = ledger().on(Bill, async (name, cx) => {
+    await noteAndEmit(name, cx);
+    return name;
+  });
+  // The first outcome is discarded, so each reply comes from the inbox.
+  const node = await start(t, [billing], { repeatEveryEvent: true });
+  const id = "invoice-1";
+  for (const name of ["ada", "bob", "ada", "bob"]) {
+    assert.equal(await node.ask(billing, Bill, name, { id }), name);
+    await assert.rejects(node.ask(billing, Bill, "cy", { id }), { name: "IdInUse", status: 409 });
+    await node.advance("15m");
+  }
+  assert.deepEqual(await effects(), ["ada", "bob"]);
+  const [first, second] = (await operate(node, "/v1/topics/notes/events")).events;
+  assert.notEqual(first.id, second.id);
+});
+
 test("through PgBouncer, a repeat changes nothing, and two sources may share an id", async (t) => {
   const bouncer = await serve("pgbouncer", server.port);
   t.after(bouncer.stop);

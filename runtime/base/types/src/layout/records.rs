@@ -6,7 +6,7 @@
 //!   36 crc32c u32 over the uncompressed events
 //!   40 events, each:
 //!        len u32 (of the rest) · key hash u64 · time u64 · id len u8 · type len u8
-//!        key len u16 · headers len u16 · duplicate check u8 · 0 u8
+//!        key len u16 · headers len u16 · duplicate check u8 · publish mark u8
 //!        id · type · key · headers · payload
 //! ```
 //!
@@ -25,7 +25,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::byte_reader::{ByteReader, Malformed};
 use super::compression::{Compressed, compress};
-use crate::duplicate::DuplicateCheck;
+use crate::duplicate::{DuplicateCheck, PublishMark};
 pub use crate::event::EVENT_FIXED_BYTES;
 use crate::event::{EventTiming, NewEvent};
 use crate::id::{ProducerId, Sequence, TopicId, TypeHash};
@@ -37,6 +37,8 @@ pub const RECORDS_HEADER_BYTES: usize = 40;
 const EVENTS_BYTES_MAX: usize = SECTION_BYTES_MAX - RECORDS_HEADER_BYTES;
 /// Position of the codec in the header.
 const CODEC_AT: usize = 32;
+/// Position of the [`PublishMark`] in an event.
+const MARK_AT: usize = EVENT_FIXED_BYTES - 1;
 const CODEC_NONE: u8 = 0;
 const CODEC_LZ4: u8 = 1;
 /// Flag: some events have a [`DuplicateCheck`]. Without it, the state machine reads only the header.
@@ -91,16 +93,26 @@ impl RecordsBuilder {
         self.push_with(event, DuplicateCheck::Off);
     }
 
-    /// Appends events that passed [`NewEvent::check`]. `checks` has an item for each event, or is empty
-    /// if all ids are generated.
+    /// Appends the events of one publish, which passed [`NewEvent::check`]. `checks` has an item for each event, or is
+    /// empty if all ids are generated. If one event reuses an ID, the log rejects them all.
     pub fn push_all(&mut self, events: &[NewEvent<'_>], checks: &[DuplicateCheck]) {
+        let has_chosen_id = checks.contains(&DuplicateCheck::Id);
         for (idx, event) in events.iter().enumerate() {
-            self.push_with(event, checks.get(idx).copied().unwrap_or(DuplicateCheck::Off));
+            let mark = match idx {
+                _ if !has_chosen_id => PublishMark::Unmarked,
+                0 => PublishMark::First,
+                _ => PublishMark::Next,
+            };
+            self.push_marked(event, checks.get(idx).copied().unwrap_or(DuplicateCheck::Off), mark);
         }
     }
 
-    /// Appends an event that passed [`NewEvent::check`].
+    /// Appends an event that passed [`NewEvent::check`]. If it reuses an ID, the log stores it anyway.
     pub fn push_with(&mut self, event: &NewEvent<'_>, check: DuplicateCheck) {
+        self.push_marked(event, check, PublishMark::Unmarked);
+    }
+
+    fn push_marked(&mut self, event: &NewEvent<'_>, check: DuplicateCheck, mark: PublishMark) {
         let len = event.encoded_bytes() - 4;
         let bytes = &mut self.bytes;
         bytes.reserve(len + 4);
@@ -111,7 +123,7 @@ impl RecordsBuilder {
         bytes.put_u8(u8::try_from(event.kind.len()).expect("a checked type is short"));
         bytes.put_u16_le(u16::try_from(event.key.len()).expect("a checked key is short"));
         bytes.put_u16_le(u16::try_from(event.headers.len()).expect("checked headers are short"));
-        bytes.put_u16_le(check as u16);
+        bytes.put_slice(&[check as u8, mark as u8]);
         bytes.put_slice(event.id.as_bytes());
         bytes.put_slice(event.kind.as_bytes());
         bytes.put_slice(event.key);
@@ -381,6 +393,17 @@ impl Records {
     /// Iterates over the events without copying them. Stops after the first malformed event.
     pub fn events(&self) -> Events {
         Events { rest: self.uncompressed().cloned() }
+    }
+
+    /// The mark of each event in a section that passed [`Records::check`].
+    pub fn marks(&self) -> impl Iterator<Item = PublishMark> {
+        let mut rest = self.uncompressed().map_or(&[][..], |events| events);
+        std::iter::from_fn(move || {
+            let mark = *rest.get(MARK_AT)?;
+            let len = rest.get_u32_le() as usize;
+            rest = rest.get(len..)?;
+            Some(PublishMark::from_number(mark))
+        })
     }
 
     /// A new, uncompressed section with a run of `n_events` consecutive events. `bytes` counts from the first event
@@ -718,7 +741,9 @@ mod tests {
         let checks = [DuplicateCheck::Off, DuplicateCheck::Id, DuplicateCheck::ContentAndTime];
         let section = |from: usize| {
             let mut builder = RecordsBuilder::with_capacity(0);
-            builder.push_all(&events[from..], &checks[from..]);
+            for (event, check) in events.iter().zip(checks).skip(from) {
+                builder.push_with(event, check);
+            }
             builder.finish(TopicId::new(1), ProducerId::new([7; 16]), Sequence::new(2))
         };
         let whole = Records::parse(section(0)).unwrap();

@@ -1,7 +1,7 @@
 //! Publishes events: `POST /v1/topics/{topic}/events`, and the native frame `publish`.
 //!
 //! A batch is stored completely or not at all. A duplicate is not stored again, and gets the answer of
-//! its original.
+//! its original. An event that reuses an ID with another type or key gets 409.
 //! The status is a promise: 201 is sent only after the events are committed, and an error after
 //! which events may be stored is a 504. Nothing is published before the body is complete; after
 //! that, a client that disconnects does not cancel the publish.
@@ -197,14 +197,15 @@ async fn publish_one(
     caller.count_published(api.handle(), 1).await?;
     let check = request.duplicate_check();
     arrival.admit(api.handle(), topic, &[check]).await?;
+    let explain = |error| publish_problem(&error, std::slice::from_ref(&request));
     let result = if request.deliver_at.is_some() {
-        Box::pin(schedule(publisher, topic, &[event], &[check])).await?.pop().unwrap_or_default()
+        let results = Box::pin(schedule(publisher, topic, &[event], &[check])).await;
+        results.map_err(explain)?.pop().unwrap_or_default()
     } else {
         let receipt = timeout(ADMISSION_TIMEOUT, publisher.submit(topic, &event, check)).await;
         let receipt = receipt.map_err(|_| PublishError::Busy)??;
-        let stored =
-            timeout(ANSWER_TIMEOUT, receipt).await.map_err(|_| PublishError::Unknown)??;
-        stored_result(stored)
+        let stored = timeout(ANSWER_TIMEOUT, receipt).await.map_err(|_| PublishError::Unknown)?;
+        stored_result(stored.map_err(explain)?)
     };
     let id = Some(event.id.to_owned());
     let topic = name.into();
@@ -234,11 +235,12 @@ async fn publish_all(
     caller.count_published(api.handle(), events.len()).await?;
     let checks: Vec<_> = request.iter().map(EventRequest::duplicate_check).collect();
     arrival.admit(api.handle(), topic, &checks).await?;
+    let explain = |error| publish_problem(&error, &request);
     let mut results = if request.iter().any(|event| event.deliver_at.is_some()) {
-        schedule(publisher, topic, &events, &checks).await?
+        schedule(publisher, topic, &events, &checks).await.map_err(explain)?
     } else {
         let answer = timeout(ANSWER_TIMEOUT, publisher.publish_all(topic, &events, &checks)).await;
-        let stored = answer.map_err(|_| PublishError::Unknown)??;
+        let stored = answer.map_err(|_| PublishError::Unknown)?.map_err(explain)?;
         stored.into_iter().map(stored_result).collect()
     };
     let (partition, first_offset) =
@@ -259,6 +261,18 @@ async fn publish_all(
         warnings,
         ..Default::default()
     })
+}
+
+/// The problem of a failed publish. For a reused ID, it names the event.
+fn publish_problem(error: &PublishError, request: &[EventRequest<'_>]) -> Problem {
+    if let &PublishError::IdInUse { idx } = error
+        && let Some(event) = request.get(idx)
+        && let Some(id) = &event.id
+    {
+        let detail = format!("the ID {:?} is in use by an event with another type or key", id.0);
+        return event.blame(Problem::new(error_codes::ID_IN_USE, detail));
+    }
+    error.into()
 }
 
 /// The time from which delays count.

@@ -367,6 +367,18 @@ fn an_id_is_stored_once() {
     let mut expected = later("2099-01-02T03:04:05Z");
     expected["duplicate"] = true.into();
     assert_eq!(later("1h"), expected);
+
+    let other_type = json!({"id": "a", "type": "b.v1", "data": 1}).to_string();
+    let other_key = json!({"id": "d", "type": "a.v1", "key": "k", "deliver_at": "1h"}).to_string();
+    for reused in [&other_type, &other_key] {
+        let rejected = served.post(EVENTS, reused);
+        assert_eq!((rejected.status, rejected.code().as_str()), (409, "T0147"));
+    }
+    let lines = [event(None), event(Some("e")), other_type].join("\n");
+    let problem = served.post_lines(EVENTS, &lines).json();
+    assert_eq!((&problem["code"], &problem["line"]), (&json!("T0147"), &json!(3)));
+    assert!(problem["detail"].as_str().unwrap().contains("\"a\""), "{problem}");
+    assert_eq!(one("e")["offset"], 4, "the rejected batch has stored nothing");
 }
 
 /// An event with `deliver_at` must wait, be listed and be cancelled, and appear at its time. A batch

@@ -88,6 +88,21 @@ fn a_pending_request_is_answered_only_to_its_credential() {
 }
 
 #[test]
+fn a_request_with_the_id_of_another_key_does_not_get_its_reply() {
+    let node = Served::start_in_memory();
+    create_group(&node);
+    let ask = |key: &str, wait_ms: u64| {
+        let event = json!({"id": "invoice-1", "type": "a.v1", "key": key, "data": 1}).to_string();
+        node.post(&format!("{EVENTS}?reply_from=mail&wait_ms={wait_ms}"), &event)
+    };
+    assert_eq!(ask("ada", 0).status, 202);
+    assert_eq!(ask("bob", 0).code(), "T0147");
+    handle(&node, json!({"outcome": "ack", "reply": "for Ada"}));
+    assert_eq!(ask("ada", 30_000).json()["reply"], "for Ada");
+    assert_eq!(ask("bob", 30_000).code(), "T0147");
+}
+
+#[test]
 fn a_refused_request_stores_nothing() {
     let node = Served::start_in_memory();
     create_group(&node);

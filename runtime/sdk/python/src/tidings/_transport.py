@@ -15,7 +15,7 @@ import msgspec
 from ._socket import NoSocket, NotSent, RawRequest, RawResponse, UpgradeRefused, is_problem
 from ._wire import ClientHead, Problem, Response
 from .duration import millis
-from .errors import Refused, TooManyRequests, Unavailable
+from .errors import IdInUse, Refused, TooManyRequests, Unavailable
 from .failure import describe
 from .settings import Access, Nodes
 
@@ -226,7 +226,8 @@ def _refusal(status: int, problem: Problem) -> Refused:
     if problem.line is not None:
         message = f"line {problem.line}: {message}"
     fields = {field.pointer: field.detail for field in problem.errors}
-    refused = Refused(message, status, problem.code, fields)
+    kind = IdInUse if problem.code == "T0147" else Refused
+    refused = kind(message, status, problem.code, fields)
     if problem.help:
         refused.add_note(problem.help)
     return refused

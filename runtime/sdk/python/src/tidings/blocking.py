@@ -236,10 +236,9 @@ class Client:
     ) -> BlockingRunHandle[Any]:
         """Starts a run and returns its handle; see `AsyncClient.start_workflow`."""
         run = RunRef.of_start(name_of_service(service), event, id)
-        stored: Published | str = self.publish(event, id=run.id, headers=headers, within=within)
-        if id and isinstance(stored, Published) and stored.is_duplicate:
-            with run.explaining_duplicate():
-                self._read_run(run, 0)
+        if within is not ...:
+            headers = self._of_process()._with_caller(headers)
+        self.publish(event, id=run.id, headers=headers, within=within)
         return BlockingRunHandle(self, run)
 
     @overload

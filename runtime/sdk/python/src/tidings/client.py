@@ -20,6 +20,7 @@ from ._postgres.outbox import Publication
 from ._protocol import PAGE_ITEMS_MAX, EndedAsk, check_size
 from ._schemas import AsyncSchemas, Schemas
 from ._transport import Body, Slots, Transport
+from ._workflow.format import CALLER_HEADER
 from .cancellation import Cancelled, EventRef
 from .duration import Duration, due_time, millis, seconds
 from .errors import (
@@ -168,9 +169,9 @@ class AsyncClient:
     ) -> Published | str:
         """Publishes an event of at most 1 MiB, and waits until a majority has it on disk.
 
-        The topic is created if it does not exist. Events with the same `id` are deduplicated for
-        ten minutes. Raises `ValueError`, naming the field, if a value does not round-trip through
-        JSON.
+        The topic is created if it does not exist. A retry with the same `id` is deduplicated for
+        ten minutes, and an event with that `id` and another type or key raises `IdInUse`. Raises
+        `ValueError`, naming the field, if a value does not round-trip through JSON.
 
         `within` takes a SQLAlchemy, psycopg or Django session or connection. The event is then
         written to the outbox, even if no node is reachable, and is published if that transaction
@@ -493,19 +494,21 @@ class AsyncClient:
 
         `id` becomes the run's ID, and must be unique within the topic. Starting is idempotent: the
         same ID names the same run while it is open, and for a day afterwards. Raises `ValueError`
-        if the event has no key, and `RunNotFound` if another event has recently used the ID.
+        if the event has no key, and `IdInUse` if another event has recently used the ID.
 
         With `within`, the run starts only if that transaction commits; see `publish`. The handle
         finds it once the outbox has relayed the event.
         """
         run = RunRef.of_start(name_of_service(service), event, id)
-        stored: Published | str = await self.publish(
-            event, id=run.id, headers=headers, within=within
-        )
-        if id and isinstance(stored, Published) and stored.is_duplicate:
-            with run.explaining_duplicate():
-                await self._read_run(run, 0)
+        if within is not ...:
+            headers = self._with_caller(headers)
+        await self.publish(event, id=run.id, headers=headers, within=within)
         return RunHandle(self, run)
+
+    def _with_caller(self, headers: Mapping[str, str] | None) -> Mapping[str, str] | None:
+        """An outbox doesn't know who wrote a row, so a start event there names its caller."""
+        credential = self._transport.nodes.access().credential
+        return {CALLER_HEADER: credential, **(headers or {})} if credential else headers
 
     @overload
     def workflow_run(

@@ -49,6 +49,13 @@ class Refused(TidingsError):
         self.fields = fields or {}
 
 
+class IdInUse(Refused):
+    """An event with another type or key has recently used this ID, so nothing was stored.
+
+    Give each event its own ID, and reuse an ID only to retry the same event.
+    """
+
+
 class Unavailable(TidingsError):
     """No node confirmed the request in time, or another dependency is down.
 
@@ -154,10 +161,7 @@ class RunCancelled(RunError):
 
 
 class RunNotFound(RunError):
-    """The run finished more than a day ago, or never started.
-
-    Its start may have been skipped, or deduplicated because another key had used the same ID.
-    """
+    """The run finished more than a day ago, or never started, as when its start was skipped."""
 
 
 class RunTimeout(RunError):

@@ -1,7 +1,6 @@
 """A handle lets a client follow, signal and cancel one workflow run."""
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, Protocol, Self
 
@@ -9,7 +8,7 @@ from ._wire import Cancellation, RunResult, RunStatus
 from ._workflow.format import RUN_HEADER, token_of
 from .cancellation import Cancelled, EventRef
 from .duration import Duration
-from .errors import RunCancelled, RunError, RunFailed, RunNotFound, RunTimeout
+from .errors import RunCancelled, RunError, RunFailed, RunTimeout
 from .event import Event, Reply, decode_reply, key_of, new_id
 from .failure import describe
 
@@ -29,18 +28,6 @@ class RunRef:
         if not (key := key_of(event)):
             raise ValueError(f"{type(event).__name__} needs a key to start a workflow")
         return cls(service, type(event), key, id or new_id())
-
-    @contextmanager
-    def explaining_duplicate(self) -> Iterator[None]:
-        """Wraps the check that a deduplicated start event really belongs to this run."""
-        try:
-            yield
-        except RunNotFound as error:
-            reason = (
-                "is unknown, but its ID is in use; IDs must be unique per topic, "
-                "and the service must have been deployed"
-            )
-            raise RunNotFound(self.key, self.id, reason) from error
 
     def signal_headers(self, event: Event) -> dict[str, str]:
         """Raises `ValueError` if the event has another key."""

@@ -329,6 +329,9 @@ class Captured(TestCase):
             with self.assertRaisesRegex(tidings.TransactionError, "needs a transaction"):
                 client.publish(Done(), within=connection)
             duplicates = [client.publish(Job(), id="7").is_duplicate for _ in range(2)]
+            with self.assertRaises(tidings.IdInUse):
+                client.publish_all([Job(), Job(key="b")], ids=["8", "7"])
+            self.assertFalse(client.publish(Job(), id="8").is_duplicate)
             for is_rolled_back in (True, False):
                 with transaction.atomic():
                     client.schedule(Done(text="later"), 60, within=connection)

@@ -50,12 +50,13 @@ pub(super) fn describe_own(error: &tokio_postgres::Error) -> String {
     describe(error) + if is_unprepared(error) { remedy } else { "" }
 }
 
-/// Whether a table, its key or a right is missing.
+/// Whether a table, its key, a function or a right is missing.
 pub(super) fn is_unprepared(error: &tokio_postgres::Error) -> bool {
     let states = [
         SqlState::INVALID_SCHEMA_NAME,
         SqlState::UNDEFINED_TABLE,
         SqlState::UNDEFINED_COLUMN,
+        SqlState::UNDEFINED_FUNCTION,
         SqlState::INVALID_COLUMN_REFERENCE,
         SqlState::INSUFFICIENT_PRIVILEGE,
     ];

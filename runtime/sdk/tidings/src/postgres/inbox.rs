@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tidings_types::layout::headers::CAUSE;
 use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
@@ -17,11 +18,8 @@ use crate::failure::{Failure, Handled};
 use crate::metadata::Metadata;
 use crate::publish::Publisher;
 
-/// The statement that inserts the row of an event. It waits for another transaction that has inserted the same row,
-/// whereas a `select` would not see that row. It names the key, so that it fails while `pg_restore` has not created the
-/// key yet.
-const INSERT: &str = "insert into tidings.inbox (consumer_group, topic, source, id) values ($1, $2, $3, $4) \
-    on conflict (consumer_group, topic, source, id) do nothing returning true";
+const CLAIM: &str =
+    "select is_new, row_source from tidings.claim($1, $2, $3, $4, $5, $6, $7::boolean)";
 const SELECT_REPLY: &str = "select reply::text from tidings.inbox \
     where (consumer_group, topic, source, id) = ($1, $2, $3, $4)";
 const UPDATE_REPLY: &str = "update tidings.inbox set reply = $5::text::json \
@@ -39,9 +37,19 @@ pub(crate) struct InboxRow<'a> {
 
 /// The result of the insert into the inbox.
 pub(crate) enum Claim {
-    New(Box<Transaction>),
+    New {
+        transaction: Box<Transaction>,
+        /// The column `source` of the new row.
+        source: String,
+    },
     /// An earlier transaction has committed, with these [replies](stored_replies).
     Known(Option<String>),
+}
+
+/// What the inbox has about an event.
+enum Found {
+    New { source: String },
+    Known { replies: Option<String> },
 }
 
 impl InboxRow<'_> {
@@ -64,10 +72,12 @@ impl InboxRow<'_> {
                 self.insert_or_find(transaction.client()).await
             };
             match found {
-                Ok(None) => Ok(Claim::New(Box::new(transaction))),
-                Ok(Some(row)) => {
+                Ok(Found::New { source }) => {
+                    Ok(Claim::New { transaction: Box::new(transaction), source })
+                }
+                Ok(Found::Known { replies }) => {
                     transaction.roll_back().await;
-                    Ok(Claim::Known(row.get(0)))
+                    Ok(Claim::Known(replies))
                 }
                 Err(error) => {
                     let failure = match error.code() {
@@ -92,12 +102,13 @@ impl InboxRow<'_> {
     pub(crate) async fn finish(
         self,
         transaction: Transaction,
+        source: &str,
         handled: Handled,
         emitted: &mut Emitted,
         publisher: &Publisher,
     ) -> Handled {
         let written = match handled {
-            Ok(()) => self.write(&transaction, emitted, publisher).await,
+            Ok(()) => self.write(&transaction, source, emitted, publisher).await,
             failed => failed,
         };
         match written {
@@ -106,12 +117,12 @@ impl InboxRow<'_> {
         }
     }
 
-    /// Returns a row if the event or its reaction is known.
-    async fn insert_or_find_reaction(self, client: &Client) -> Result<Option<Row>, Error> {
+    /// Inserts the row of a reaction, unless the event or its reaction is known.
+    async fn insert_or_find_reaction(self, client: &Client) -> Result<Found, Error> {
         // The last attempt may commit after its timeout. Then there is nothing to react to.
         client.batch_execute("savepoint tidings_probe").await?;
-        if let Some(row) = self.insert_or_find(client).await? {
-            return Ok(Some(row));
+        if let known @ Found::Known { .. } = self.insert_or_find(client).await? {
+            return Ok(known);
         }
         client.batch_execute("rollback to tidings_probe; release tidings_probe").await?;
         // A reaction has its own row, so that a redrive of the dead letter runs the handler.
@@ -119,20 +130,29 @@ impl InboxRow<'_> {
         InboxRow { group: &group, event: self.event }.insert_or_find(client).await
     }
 
-    /// Returns the row with the reply if the event is known.
-    async fn insert_or_find(self, client: &Client) -> Result<Option<Row>, Error> {
+    async fn insert_or_find(self, client: &Client) -> Result<Found, Error> {
+        let event = self.event;
+        let key = String::from_utf8_lossy(event.key());
+        let is_emitted = if event.header(CAUSE).is_some() { "true" } else { "false" };
+        let more = [event.event_type(), &key, is_emitted];
         // This repeats only if somebody deletes the row between the two statements.
-        while self.query(client, INSERT, None).await?.is_none() {
-            if let Some(row) = self.query(client, SELECT_REPLY, None).await? {
-                return Ok(Some(row));
+        loop {
+            let claim = self.query(client, CLAIM, event.source(), &more).await?;
+            let claim = claim.expect("a function with output parameters returns one row");
+            let source: String = claim.try_get("row_source")?;
+            if claim.try_get("is_new")? {
+                return Ok(Found::New { source });
+            }
+            if let Some(row) = self.query(client, SELECT_REPLY, &source, &[]).await? {
+                return Ok(Found::Known { replies: row.get(0) });
             }
         }
-        Ok(None)
     }
 
     async fn write(
         self,
         transaction: &Transaction,
+        source: &str,
         emitted: &mut Emitted,
         publisher: &Publisher,
     ) -> Handled {
@@ -150,20 +170,21 @@ impl InboxRow<'_> {
         }
         let asked_ms = self.event.delivery.event.reply_address().map_or(0, |it| it.asked_ms);
         if let Some(reply) = stored_replies::encode(&emitted.replies(), asked_ms)? {
-            self.query(client, UPDATE_REPLY, Some(&reply)).await.map_err(failure)?;
+            self.query(client, UPDATE_REPLY, source, &[&reply]).await.map_err(failure)?;
         }
         Ok(())
     }
 
-    /// Runs a statement whose parameters are the primary key, and then the reply if there is one.
+    /// Runs a statement whose parameters are the primary key with this source, and then `more`.
     async fn query(
         self,
         client: &Client,
         sql: &str,
-        reply: Option<&str>,
+        source: &str,
+        more: &[&str],
     ) -> Result<Option<Row>, Error> {
-        let key = [self.group, self.event.topic(), self.event.source(), self.event.event_id()];
-        let texts = key.iter().chain(&reply);
+        let key = [self.group, self.event.topic(), source, self.event.event_id()];
+        let texts = key.iter().chain(more);
         let parameters: Vec<_> =
             texts.map(|text| (text as &(dyn ToSql + Sync), Type::TEXT)).collect();
         Ok(client.query_typed(sql, &parameters).await?.pop())

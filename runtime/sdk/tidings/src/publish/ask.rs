@@ -286,7 +286,7 @@ impl Publisher {
         if matches!(stored, Err(NodeError::Refused(Refused::TooManyOpenRequests))) {
             return Err(AskError::TooManyOpenRequests { service });
         }
-        let offset = stored.map_err(|error| self.explained(error))?.position.offset;
+        let offset = stored.map_err(|error| self.failed(error, &id))?.position.offset;
         let request = StoredRequest { group: asked, topic, offset, id: id.as_str() };
         self.reply_to(request, service, id.clone(), timeout).await
     }

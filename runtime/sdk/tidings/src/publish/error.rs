@@ -9,6 +9,7 @@ use tidings_types::name::BadName;
 use tidings_types::retry::RetryClass;
 
 use crate::codec::EncodeError;
+use crate::event::EventId;
 
 /// Why publishing failed. [`PublishError::retry`] tells whether the event may have been stored.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -41,6 +42,21 @@ pub enum PublishError {
         /// Why creating it failed.
         source: CommandError,
     },
+    /// The event type renames an optional field, so a handler would lose its value. The event is not stored.
+    #[error("{reason}")]
+    RenamedField {
+        /// Both names, the service that reads the field, and the remedies.
+        reason: String,
+    },
+    /// An event with another type or key has recently used this [ID](crate::event::Event::with_id). Nothing is stored,
+    /// including the other events of a batch.
+    #[error(
+        "the ID \"{id}\" is in use by an event with another type or key; give each event its own ID; nothing was stored"
+    )]
+    IdInUse {
+        /// The reused ID.
+        id: EventId,
+    },
     /// The node did not confirm the event.
     #[error(transparent)]
     Node(#[from] NodeError),
@@ -58,7 +74,10 @@ impl PublishError {
     /// Whether and how the caller may retry. The event may have been stored only if this is [`RetryClass::Unknown`].
     pub fn retry(&self) -> RetryClass {
         match self {
-            Self::Encode { .. } | Self::TopicName { .. } => RetryClass::Never,
+            Self::Encode { .. }
+            | Self::TopicName { .. }
+            | Self::RenamedField { .. }
+            | Self::IdInUse { .. } => RetryClass::Never,
             Self::Topic {
                 source:
                     CommandError::Refused(
@@ -72,6 +91,16 @@ impl PublishError {
             Self::Node(error) => error.retry(),
             Self::Stall { error, .. } => error.retry(),
         }
+    }
+
+    /// The error of publishing the events with these IDs.
+    pub(crate) fn of_events(error: NodeError, ids: &[EventId], condition: &Condition) -> Self {
+        if let NodeError::IdInUse { idx } = error
+            && let Some(id) = ids.get(idx)
+        {
+            return Self::IdInUse { id: id.clone() };
+        }
+        Self::explained(error, condition)
     }
 
     /// Adds the cause to the error of a publish that has waited in vain, if this process knows of a stall.

@@ -10,11 +10,12 @@ use tidings_actors::cluster::{CancelRequest, CancelTarget, RunLookupError, RunQu
 use tidings_api::{RunResultInfo, RunStatus};
 use tidings_types::name::GroupName;
 use tidings_types::seam::millis;
-use tidings_types::workflow::{RUN_HEADER, token};
+use tidings_types::workflow::{CALLER_HEADER, RUN_HEADER, token};
 use tokio::time::sleep;
 
 use crate::codec::{DecodeError, Json};
 use crate::event::Event;
+use crate::outgoing::Relabeled;
 use crate::publish::cancel::cancel_request;
 use crate::publish::{CancelError, Cancelled, PublishError, Published, Publisher};
 
@@ -24,6 +25,8 @@ const LOOKUP_WAIT_MAX: Duration = Duration::from_secs(30);
 const LOOKUP_PAUSE: Duration = Duration::from_millis(100);
 
 /// A workflow run whose result has the type `T`. Dropping the handle does not affect the run.
+///
+/// Only the credential that started the run, and the service's operators, can read its status and result.
 ///
 /// It works until a day after the run has finished. To resume in another process, store [`key`](Self::key) and
 /// [`id`](Self::id), and call [`Publisher::workflow_run`].
@@ -47,9 +50,9 @@ pub enum RunError {
     /// The start event's key is empty. Nothing was published.
     #[error("a workflow's start event needs a key")]
     NoKey,
-    /// The topic deduplicated the start event, and the earlier event with its ID started no run for this key.
+    /// An event with another type or key has recently used the start event's ID. Nothing was published.
     #[error(
-        "the ID {id:?} is in use, but this key has no such run: another key used the ID, the start was skipped, or the service has not been deployed yet"
+        "the ID {id:?} is in use by an event with another type or key; give each run its own ID"
     )]
     IdInUse {
         /// The start event's ID.
@@ -128,15 +131,21 @@ impl Publisher {
         if key.is_empty() {
             return Err(RunError::NoKey);
         }
-        let published = self.publish(event).await?;
-        let handle = self.workflow_run::<E>(service, key, published.id);
-        if published.is_duplicate
-            && let Err(RunLookupError::NotFound { id, .. }) =
-                handle.run.look_up(Duration::ZERO).await
-        {
-            return Err(RunError::IdInUse { id });
+        // Unlike an event that comes over HTTP, an instance's event does not name its publisher.
+        let is_named = event.headers().iter().any(|(name, _)| name == CALLER_HEADER);
+        let published = match self.handle.own_credential() {
+            Some(caller) if !is_named => {
+                let mut headers = event.headers().to_vec();
+                headers.push((CALLER_HEADER.to_owned(), caller.to_string()));
+                self.submit_erased(&Relabeled { event, headers }).await?.await
+            }
+            _ => self.publish(event).await,
+        };
+        match published {
+            Ok(published) => Ok(self.workflow_run::<E>(service, key, published.id)),
+            Err(PublishError::IdInUse { id }) => Err(RunError::IdInUse { id: id.to_string() }),
+            Err(error) => Err(error.into()),
         }
-        Ok(handle)
     }
 
     /// A handle to the run that an event of type `E` has started. This does not check that the run exists.

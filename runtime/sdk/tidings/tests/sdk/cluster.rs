@@ -207,6 +207,11 @@ async fn an_id_is_stored_once_through_any_process() {
     let mixed: Vec<_> = mixed.iter().map(|it| (it.offset.get(), it.is_duplicate)).collect();
     assert_eq!(mixed, [(1, false), (0, true), (2, false), (1, true), (3, false)]);
 
+    let reused = || OrderPlaced { customer: 1, number: 9 }.with_id("order-0");
+    let in_use = PublishError::IdInUse { id: first.id };
+    assert_eq!(instance.publisher().publish(&reused()).await.unwrap_err(), in_use);
+    assert_eq!(instance.publisher().publish_all(&[order(4), reused()]).await.unwrap_err(), in_use);
+
     cluster.restart(leader).await;
     cluster.wait_until_settled("shipping").await;
     assert_complete(&journal, 4);
@@ -244,10 +249,19 @@ async fn emitted_and_scheduled_ids_are_stored_once() {
         let scheduled = node.publisher().publish_at(time + later.secs(), &order).await.unwrap();
         assert_eq!((scheduled.time, scheduled.is_duplicate), (time, is_duplicate));
     }
+    let reused = OrderPlaced { customer: 1, number: 2 }.with_id("order-1");
+    let rejected = node.publisher().publish_at(time, &reused).await;
+    assert!(matches!(rejected, Err(PublishError::IdInUse { .. })), "{rejected:?}");
     tokio::time::sleep(20.secs()).await;
     node.wait_until_settled("announcer").await;
     let stored = node.published::<OrderPlaced>().await;
     assert_eq!(stored.iter().map(|order| order.number).collect::<Vec<_>>(), [1, 100]);
+
+    node.publish(OrderPlaced { customer: 1, number: 2 }).await;
+    node.wait_until_settled("announcer").await;
+    let stored = node.published::<OrderPlaced>().await;
+    let announced = stored.iter().filter(|order| order.number == 100).map(|order| order.customer);
+    assert_eq!(announced.collect::<Vec<_>>(), [0, 1], "another key makes it a different event");
 }
 
 mod slow {

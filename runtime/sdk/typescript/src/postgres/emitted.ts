@@ -13,11 +13,25 @@ export interface InboxKey {
   id: string;
 }
 
+/** What tells a repeat from a new event: the arguments of `tidings.claim`. */
+export interface InboxEvent extends InboxKey {
+  type: string;
+  key: string;
+  is_emitted: boolean;
+}
+
 /** A reaction to a dead letter has its own row, so that a redrive is still handled. */
-export function inboxKey(service: string, event: LeasedEvent): InboxKey {
-  const consumer_group = event.given_up ? `${service}/dead-letter` : service;
-  const source = event.headers?.find(([name]) => name === "source")?.[1] ?? "";
-  return { consumer_group, topic: event.topic, source, id: event.id };
+export function inboxEvent(service: string, event: LeasedEvent): InboxEvent {
+  const header = (wanted: string) => event.headers?.find(([name]) => name === wanted)?.[1];
+  return {
+    consumer_group: event.given_up ? `${service}/dead-letter` : service,
+    topic: event.topic,
+    source: header("source") ?? "",
+    id: event.id,
+    type: event.type,
+    key: event.key ?? "",
+    is_emitted: header("causationid") !== undefined,
+  };
 }
 
 /** A text that is equal for equal keys of one service. */
@@ -29,6 +43,7 @@ export function identity({ topic, source, id }: InboxKey): string {
 export function emitArgument(
   emitted: NewEvent[],
   cause: LeasedEvent,
+  rowKey: InboxKey,
   plan: Plan,
   now: Date,
 ): object {
@@ -38,7 +53,7 @@ export function emitArgument(
     service: plan.name,
     propagate: plan.options.propagate,
     now_ms: now.getTime(),
-    cause: { ...inboxKey(plan.name, cause), key: cause.key, headers: quoted(headers) },
+    cause: { ...rowKey, key: cause.key, headers: quoted(headers) },
     events: toRows(emitted).map(({ deliver_at, ...row }, index) => ({
       ...row,
       headers: quoted(emitted[index]!.headers),

@@ -8,7 +8,7 @@ import type { Activity, LeasedEvent, Outcome } from "../protocol.js";
 import type { Registry } from "../registry.js";
 import type { StepLog } from "../steps.js";
 import { monotonicMs } from "../time.js";
-import { type InboxKey, emitArgument, identity, inboxKey } from "./emitted.js";
+import { type InboxEvent, type InboxKey, emitArgument, identity, inboxEvent } from "./emitted.js";
 import { checkReplies, fromColumn, toColumn } from "./replies.js";
 import * as sqlstate from "./sqlstate.js";
 import { type InboxRow, Lost, Transaction } from "./transaction.js";
@@ -27,6 +27,8 @@ export class InboxCall implements Work {
   readonly startedAt = monotonicMs();
   deadline = this.startedAt;
   readonly #outcomes: Outcomes = new Map();
+  /** The row of each event that was claimed. */
+  readonly #rows = new Map<LeasedEvent, InboxKey>();
   #transaction: Transaction | undefined;
   /** Set from the start of the handler until its last statement has ended. */
   #call: Call | undefined;
@@ -43,7 +45,7 @@ export class InboxCall implements Work {
     const seen = new Set<string>();
     for (const event of events) {
       // A second copy in a batch comes again after the first.
-      const key = identity(this.#keyOf(event));
+      const key = JSON.stringify(this.#inboxEvent(event));
       if (seen.has(key)) this.#outcomes.set(event, RELEASE);
       seen.add(key);
     }
@@ -99,8 +101,8 @@ export class InboxCall implements Work {
     this.#transaction?.cut();
   }
 
-  #keyOf(event: LeasedEvent): InboxKey {
-    return inboxKey(this.host.service, event);
+  #inboxEvent(event: LeasedEvent): InboxEvent {
+    return inboxEvent(this.host.service, event);
   }
 
   #record(outcomes: Outcomes): void {
@@ -148,6 +150,7 @@ export class InboxCall implements Work {
     const events = this.#openEvents();
     if (events.length === 0 || this.#isAbandoned) return new Map();
     const outcomes = await this.#callHandler(events, transaction);
+    const newEvents = [...outcomes.values()].flatMap(({ emit = [] }) => emit);
     const { emitted, replies } = this.#takeEffects(outcomes);
     const failures = [...outcomes].filter(([, { outcome }]) => outcome !== "ack");
     if (failures.length > 0 || this.#isAbandoned) return new Map(failures);
@@ -161,6 +164,7 @@ export class InboxCall implements Work {
     if (failures.length > 0) return new Map(failures);
     await transaction.reply(replies);
     if (emitted.size > 0) await this.host.registry.waitBriefly();
+    this.host.registry.check(newEvents);
     transaction.commitOnReturn();
     return outcomes;
   }
@@ -168,16 +172,18 @@ export class InboxCall implements Work {
   /** Acknowledges the events that have been handled before, with what their handlers have said about requests. */
   async #claim(transaction: Transaction): Promise<void> {
     const events = this.#openEvents();
-    const claimed = await transaction.claim(events.map((event) => this.#keyOf(event)));
+    const claims = await transaction.claim(events.map((event) => this.#inboxEvent(event)));
     const handled = new Map<LeasedEvent, InboxKey>();
-    for (const event of events) {
-      const key = this.#keyOf(event);
-      if (!claimed.has(identity(key))) {
-        handled.set(event, key);
+    for (const [index, event] of events.entries()) {
+      const { row, isNew } = claims[index]!;
+      this.#rows.set(event, row);
+      if (!isNew) {
+        handled.set(event, row);
       } else if (event.given_up) {
         // The last attempt may have committed after all, and then there is nothing to undo.
-        const own = { ...key, consumer_group: this.host.service };
-        if (await transaction.isHandled(own)) handled.set(event, own);
+        const own = { ...this.#inboxEvent(event), consumer_group: this.host.service };
+        const ownRow = await transaction.find(own);
+        if (ownRow) handled.set(event, ownRow);
       }
     }
     const rows = await transaction.read([...handled.values()]);
@@ -212,9 +218,11 @@ export class InboxCall implements Work {
     for (const [event, { emit = [], ...outcome }] of outcomes) {
       try {
         checkReplies(outcome, event.key);
-        if (emit.length > 0) emitted.set(event, emitArgument(emit, event, host.plan, host.now()));
+        const row = this.#rows.get(event)!;
+        if (emit.length > 0)
+          emitted.set(event, emitArgument(emit, event, row, host.plan, host.now()));
         const reply = toColumn(outcome);
-        if (reply !== undefined) replies.push({ ...this.#keyOf(event), reply });
+        if (reply !== undefined) replies.push({ ...row, reply });
         outcomes.set(event, outcome);
       } catch (error) {
         outcomes.set(event, this.#rejected(event, describe(error)));

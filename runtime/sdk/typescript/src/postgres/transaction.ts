@@ -2,7 +2,7 @@
 
 import { TransactionError, Unavailable, describe } from "../errors.js";
 import type { Adapter, Session } from "./adapter.js";
-import { type InboxKey, identity } from "./emitted.js";
+import { type InboxEvent, type InboxKey, identity } from "./emitted.js";
 import { ENDED, HandlerLoan } from "./loan.js";
 import { columnsOf, textRows } from "./outbox.js";
 import * as sqlstate from "./sqlstate.js";
@@ -34,10 +34,15 @@ const STALE =
 
 const KEY = "consumer_group, topic, source, id";
 const GIVEN = "json_populate_recordset(null::tidings.inbox, $1::text::json) as given";
-/** The order keeps two batches from waiting for each other. */
+/** The inner order keeps two batches from waiting for each other. */
 const CLAIM = `
-  insert into tidings.inbox (${KEY}) select ${KEY} from ${GIVEN} order by ${KEY}
-  on conflict (${KEY}) do nothing returning ${KEY}`;
+  select is_new::text, row_source
+  from (
+    select * from json_array_elements($1::text::json) with ordinality as given (event, number)
+    order by event ->> 'topic' collate "C", event ->> 'source' collate "C", event ->> 'id' collate "C"
+  ) as given, tidings.claim(event ->> 'consumer_group', event ->> 'topic', event ->> 'source',
+    event ->> 'id', event ->> 'type', event ->> 'key', (event ->> 'is_emitted')::boolean)
+  order by number`;
 const READ = `select ${KEY}, inbox.reply::text from tidings.inbox join ${GIVEN} using (${KEY})`;
 const REPLY = `
   update tidings.inbox set reply = (given.reply #>> '{}')::json from ${GIVEN}
@@ -48,6 +53,12 @@ const EMIT = `
   from json_array_elements($1::text::json) as argument`;
 
 const TIMEOUT_MS_MAX = 2 ** 31 - 1;
+
+/** An event's row in the inbox. */
+export interface Claim {
+  row: InboxKey;
+  isNew: boolean;
+}
 
 export interface InboxRow extends InboxKey {
   /** As JSON. */
@@ -114,17 +125,21 @@ export class Transaction {
     return value;
   }
 
-  /** Returns the identities of the new keys. It waits for other transactions that have claimed them. */
-  async claim(keys: InboxKey[]): Promise<Set<string>> {
-    return new Set((await this.#query(CLAIM, keys)).map(identityOf));
+  /** Returns a claim for each event. It waits for other transactions that have claimed them. */
+  async claim(events: InboxEvent[]): Promise<Claim[]> {
+    const rows = await this.#query(CLAIM, events);
+    return events.map(({ consumer_group, topic, id }, index) => {
+      const [isNew, source] = rows[index]!;
+      return { row: { consumer_group, topic, source: source!, id }, isNew: isNew === "true" };
+    });
   }
 
-  /** Unlike a read, a claim waits for a commit that is under way. */
-  async isHandled(key: InboxKey): Promise<boolean> {
+  /** The row of a handled event. Unlike a read, a claim waits for a commit that is under way. */
+  async find(event: InboxEvent): Promise<InboxKey | undefined> {
     await this.#query("savepoint probe");
-    const claimed = await this.claim([key]);
+    const { row, isNew } = (await this.claim([event]))[0]!;
     await this.#query("rollback to probe");
-    return claimed.size === 0;
+    return isNew ? undefined : row;
   }
 
   /** The column `reply` of these rows, by their identities. */

@@ -34,7 +34,6 @@ use tidings_types::layout::reply::Reply;
 use tidings_types::offset::{Offset, TopicOffset};
 
 use crate::state::asks::pages::Update;
-use crate::state::duplicates::id_table::Fingerprint;
 use crate::state::requests::queries::{TicketState, name_hash};
 use crate::state::requests::table::{Asker, Request, Stage};
 use crate::state::{StateMachine, asks, steps};
@@ -56,7 +55,7 @@ pub(crate) fn open_requests(
         let group = state.groups().asked_as(address.group).filter(|_| !event.is_from_broker());
         let Some(group) = group else { continue };
         // Only a faulty instance sends a request that was not checked for being a duplicate.
-        let fingerprint = Fingerprint::of(records, None, &event);
+        let fingerprint = state.requests().fingerprint(records, &event);
         let is_forwarded = state.requests().is_forwarded(records.topic, &event);
         let fingerprint = fingerprint.map(|it| if is_forwarded { it.forwarded() } else { it });
         let fingerprint = fingerprint.filter(|it| state.requests.offset_of(it).is_none());

@@ -18,7 +18,7 @@ pub(crate) struct Roles {
 const SERVICE_RIGHTS: [&str; 5] = [
     "usage on schema tidings",
     "insert on tidings.outbox",
-    "execute on function tidings.emit",
+    "execute on function tidings.claim, tidings.emit",
     "select, insert, update on tidings.inbox",
     "select on tidings.relay",
 ];

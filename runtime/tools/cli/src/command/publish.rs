@@ -39,7 +39,7 @@ pub(crate) struct Args {
     /// Key; events with the same key are handled in order. Defaults to the key field in the type's schema
     #[arg(short, long)]
     key: Option<String>,
-    /// Event ID; generated if omitted. Events with the same ID in a topic are deduplicated for ten minutes
+    /// Event ID; generated if omitted. For ten minutes, a retry with it is deduplicated, and another type or key is rejected
     #[arg(long)]
     id: Option<String>,
     /// Publish it later: at this time (2026-01-02T03:04:05Z), or after this delay (10m)

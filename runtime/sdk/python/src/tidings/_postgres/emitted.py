@@ -18,12 +18,25 @@ class InboxKey(NamedTuple):
     source: str
     id: str
 
+
+class InboxEvent(NamedTuple):
+    """What tells a repeat from a new event: the arguments of `tidings.claim`."""
+
+    consumer_group: str
+    topic: str
+    source: str
+    id: str
+    type: str
+    key: str
+    is_emitted: bool
+
     @classmethod
     def of(cls, service: str, event: Delivery) -> Self:
         """A reaction to a dead letter has its own row, so that a redrive is still handled."""
         consumer = f"{service}/dead-letter" if event.given_up else service
         source = next((value for name, value in event.headers if name == "source"), "")
-        return cls(consumer, event.topic, source, event.id)
+        is_emitted = any(name == "causationid" for name, _ in event.headers)
+        return cls(consumer, event.topic, source, event.id, event.type, event.key, is_emitted)
 
 
 class Emitter:
@@ -31,7 +44,9 @@ class Emitter:
         self._service = service
         self._propagated = list(propagated)
 
-    def argument(self, emitted: list[msgspec.Raw], cause: Delivery, now: datetime) -> Row:
+    def argument(
+        self, emitted: list[msgspec.Raw], cause: Delivery, row_key: InboxKey, now: datetime
+    ) -> Row:
         """Raises `ValueError` for invalid events."""
         events = [msgspec.json.decode(event, type=NewEvent) for event in emitted]
         rows = to_rows(events)
@@ -39,14 +54,13 @@ class Emitter:
             row["headers"] = _quoted(event.headers or ())
             if event.deliver_at:
                 row["delay_ms"] = int(event.deliver_at.removesuffix("ms"))
-        inbox_key = InboxKey.of(self._service, cause)._asdict()
         # Any publisher can put a NUL in a header name, which PostgreSQL cannot decode.
         headers = [(name, value) for name, value in cause.headers if "\0" not in name]
         return {
             "service": self._service,
             "propagate": self._propagated,
             "now_ms": round(now.timestamp() * 1000),
-            "cause": {**inbox_key, "key": cause.key, "headers": _quoted(headers)},
+            "cause": {**row_key._asdict(), "key": cause.key, "headers": _quoted(headers)},
             "events": rows,
         }
 

@@ -16,8 +16,8 @@ from ..failure import causes
 from ..postgres import Postgres
 from . import replies, sqlstate
 from .connection import Connection
-from .emitted import Emitter, InboxKey
-from .transaction import Transaction
+from .emitted import Emitter, InboxEvent
+from .transaction import Claim, Transaction
 
 Handle: TypeAlias = Callable[[list[Delivery], Scope], Awaitable[list[Outcome]]]
 
@@ -59,15 +59,15 @@ class InboxCall:
         self._deliveries = deliveries
         self._scope = scope
         self._timeout = timeout
-        self._events: dict[InboxKey, Delivery] = {}
+        self._events: dict[InboxEvent, Delivery] = {}
         for delivery in deliveries:
             # The rest of a batch is released from the second copy of an event on.
             if (
-                self._events.setdefault(InboxKey.of(scope.service, delivery), delivery)
+                self._events.setdefault(InboxEvent.of(scope.service, delivery), delivery)
                 is not delivery
             ):
                 break
-        self._outcomes: dict[InboxKey, Outcome] = {}
+        self._outcomes: dict[InboxEvent, Outcome] = {}
         self._on_deadline = on_deadline
         self._begin_turn(of_handler=False)
         # The task, while it is in the handler.
@@ -119,7 +119,7 @@ class InboxCall:
                 self._handler.cancel()
             await asyncio.wait([task], timeout=CLEAN_UP)
 
-    def _open_events(self) -> dict[InboxKey, Delivery]:
+    def _open_events(self) -> dict[InboxEvent, Delivery]:
         """The events that have no outcome, and follow no failed event of their key."""
         events, failed_keys = {}, set[str]()
         for key, event in self._events.items():
@@ -149,7 +149,9 @@ class InboxCall:
                     return error
         return None
 
-    async def _use_connection(self, events: dict[InboxKey, Delivery]) -> dict[InboxKey, Outcome]:
+    async def _use_connection(
+        self, events: dict[InboxEvent, Delivery]
+    ) -> dict[InboxEvent, Outcome]:
         try:
             connection = self._connection = await self._inbox.database._connect()
         except Exception as error:
@@ -173,12 +175,13 @@ class InboxCall:
         return outcomes
 
     async def _transact(
-        self, connection: Connection, events: dict[InboxKey, Delivery]
-    ) -> dict[InboxKey, Outcome]:
+        self, connection: Connection, events: dict[InboxEvent, Delivery]
+    ) -> dict[InboxEvent, Outcome]:
         """If an event fails, nothing commits, and the other events of its batch stay open."""
         transaction = Transaction(connection)
         await transaction.begin(self._timeout + CLEAN_UP)
-        repeats = await self._claim(transaction, events)
+        claims = await transaction.claim(events)
+        repeats = await self._replay(transaction, events, claims)
         new = {key: event for key, event in events.items() if key not in repeats}
         if not new or self._is_abandoned:
             return repeats
@@ -189,7 +192,9 @@ class InboxCall:
             try:
                 replies.check_size(outcome, new[key])
                 if outcome.emit:
-                    emitted[key] = self._inbox.emitter.argument(outcome.emit, new[key], scope.now())
+                    emitted[key] = self._inbox.emitter.argument(
+                        outcome.emit, new[key], claims[key].row, scope.now()
+                    )
                     outcome.emit = None
             except ValueError as error:
                 outcomes[key] = self._rejected(new[key], str(error))
@@ -199,9 +204,8 @@ class InboxCall:
         self._begin_turn(of_handler=False)
         if reasons := await transaction.emit(emitted):
             return repeats | {key: self._rejected(new[key], it) for key, it in reasons.items()}
-        await transaction.reply(
-            {key: column for key, it in outcomes.items() if (column := replies.to_column(it))}
-        )
+        columns = {claims[key].row: replies.to_column(outcome) for key, outcome in outcomes.items()}
+        await transaction.reply({row: column for row, column in columns.items() if column})
         await self._inbox.schemas.offer(*scope.emitted_types)
         await connection.commit()
         # The events have taken effect, so they are acknowledged even if a hook hangs.
@@ -210,18 +214,21 @@ class InboxCall:
         await connection.run_commit_hooks()
         return repeats | outcomes
 
-    async def _claim(
-        self, transaction: Transaction, events: dict[InboxKey, Delivery]
-    ) -> dict[InboxKey, Outcome]:
+    async def _replay(
+        self,
+        transaction: Transaction,
+        events: dict[InboxEvent, Delivery],
+        claims: dict[InboxEvent, Claim],
+    ) -> dict[InboxEvent, Outcome]:
         """Returns the acks of the events that have been handled before."""
         # The row that has the replies of each such event.
-        known = {key: key for key in events.keys() - await transaction.claim(events)}
+        known = {key: row for key, (row, is_new) in claims.items() if not is_new}
         for key, event in events.items():
             # The last attempt may have committed after all. Then there is nothing to undo, but its
             # replies to tickets are still due.
             handled = key._replace(consumer_group=self._scope.service)
-            if event.given_up and await transaction.is_handled(handled):
-                known[key] = handled
+            if event.given_up and (row := await transaction.find(handled)):
+                known[key] = row
         columns = await transaction.read(known.values()) if known else {}
         return {key: replies.replay(columns.get(row), events[key]) for key, row in known.items()}
 

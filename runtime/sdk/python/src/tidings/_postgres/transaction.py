@@ -1,12 +1,13 @@
 """The statements that come before and after a handler in its transaction."""
 
 from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 from ..duration import millis
 from ..errors import TransactionError, Unavailable
 from . import outbox, sqlstate
 from .connection import Connection, Rows
-from .emitted import InboxKey
+from .emitted import InboxEvent, InboxKey
 
 # The timeouts free the locks of a process that hangs, and end a statement whose connection was cut.
 # An acknowledged commit must survive a crash.
@@ -27,10 +28,12 @@ _CLOSE_GUARD = "close tidings_guard"
 
 _KEY = "consumer_group, topic, source, id"
 _GIVEN = "json_populate_recordset(null::tidings.inbox, cast($1 as text)::json) as given"
-# The order keeps two batches from waiting for each other.
-_CLAIM = f"""
-insert into tidings.inbox ({_KEY}) select {_KEY} from {_GIVEN} order by {_KEY}
-on conflict ({_KEY}) do nothing returning {_KEY}"""
+_CLAIM = """
+select is_new::text, row_source
+from json_array_elements(cast($1 as text)::json) with ordinality as given (event, number),
+    tidings.claim(event ->> 0, event ->> 1, event ->> 2, event ->> 3, event ->> 4, event ->> 5,
+        (event ->> 6)::boolean)
+order by number"""
 _READ = f"select {_KEY}, inbox.reply::text from tidings.inbox join {_GIVEN} using ({_KEY})"
 _REPLY = f"""
 update tidings.inbox set reply = (given.reply #>> '{{}}')::json from {_GIVEN}
@@ -41,6 +44,13 @@ select tidings.emit(argument), (select name from tidings.relay)
 from json_array_elements(cast($1 as text)::json) as argument"""
 
 _TIMEOUT_MS_MAX = 2**31 - 1
+
+
+class Claim(NamedTuple):
+    """An event's row in the inbox."""
+
+    row: InboxKey
+    is_new: bool
 
 
 class Transaction:
@@ -55,17 +65,24 @@ class Transaction:
             raise Unavailable("the engine's isolation level is AUTOCOMMIT; choose another level")
         await self._query(_GUARD)
 
-    async def claim(self, keys: Iterable[InboxKey]) -> set[InboxKey]:
-        """Returns the new keys. It waits for other transactions that have claimed them."""
-        rows = await self._query(_CLAIM, outbox.to_json([key._asdict() for key in keys]))
-        return {InboxKey(*row) for row in rows}
+    async def claim(self, events: Iterable[InboxEvent]) -> dict[InboxEvent, Claim]:
+        """Waits for other transactions that have claimed the same events."""
+        # The order keeps two batches from waiting for each other.
+        ordered = sorted(events)
+        rows = await self._query(_CLAIM, outbox.to_json(ordered))
+        return {
+            event: Claim(
+                InboxKey(event.consumer_group, event.topic, source, event.id), is_new == "true"
+            )
+            for event, (is_new, source) in zip(ordered, rows, strict=True)
+        }
 
-    async def is_handled(self, key: InboxKey) -> bool:
-        """Unlike a read, a claim waits for a commit that is under way."""
+    async def find(self, event: InboxEvent) -> InboxKey | None:
+        """The row of a handled event. Unlike a read, a claim waits for a commit in progress."""
         await self._query("savepoint probe")
-        claimed = await self.claim([key])
+        row, is_new = (await self.claim([event]))[event]
         await self._query("rollback to probe")
-        return not claimed
+        return None if is_new else row
 
     async def read(self, keys: Iterable[InboxKey]) -> dict[InboxKey, str | None]:
         """The keys that the inbox has, with the JSON of their replies."""
@@ -85,7 +102,7 @@ class Transaction:
                 ) from None
             raise
 
-    async def emit(self, arguments: Mapping[InboxKey, outbox.Row]) -> dict[InboxKey, str]:
+    async def emit(self, arguments: Mapping[InboxEvent, outbox.Row]) -> dict[InboxEvent, str]:
         """Inserts each call's events. Returns the rejections, after which nothing may commit."""
         if not arguments:
             return {}

@@ -27,7 +27,7 @@ from ..cancellation import Cancelled, EventRef
 from ..client import Published, Scheduled, ServiceRef, name_of_service
 from ..cx import Scope
 from ..duration import Duration, due_time
-from ..errors import Refused, RequestFailed, ServiceError
+from ..errors import IdInUse, Refused, RequestFailed, ServiceError
 from ..event import Event, RawEvent, Request, declaration_of, decode_reply, encode, new_id
 from ..failure import Skip, StepCancelled, StepRetry
 from ..key import Key, text_of_key
@@ -159,9 +159,19 @@ class CapturedEvents:
         return self._records[-1]
 
     def _find(self, event: NewEvent) -> _Record | None:
-        """The earlier event with the same id, which makes this one a duplicate."""
-        same = (it for it in self._records if it.event.id == event.id and it.is_kept)
-        return next((it for it in same if it.event.topic == event.topic), None)
+        """The earlier event with the same ID, type and key, which makes this one a duplicate."""
+        same = (record for record in self._records if record.is_kept)
+        return next((record for record in same if _is_repeat(event, record.event)), None)
+
+    def _check_ids(self, events: Sequence[NewEvent]) -> None:
+        """Raises `IdInUse` for a publish that a node would reject."""
+        earlier = [record.event for record in self._records if record.is_kept]
+        for event in events:
+            same_id = [other for other in earlier if _id_of(other) == _id_of(event)]
+            if same_id and not any(_is_repeat(event, other) for other in same_id):
+                reason = f"the ID {event.id!r} is in use by an event with another type or key"
+                raise IdInUse(reason, 409, "T0147")
+            earlier.append(event)
 
     def _reply(self, service: Service[Any], record: _Record, model: type) -> Any:
         outcome = self._call(service, record)
@@ -327,8 +337,10 @@ class _Client:
         headers: Mapping[str, str] | None = None,
     ) -> list[Published]:
         events, results = list(events), []
-        for event, id in zip(events, ids or [new_id() for _ in events], strict=True):
-            new = encode(event, id, headers)
+        ids = ids or [new_id() for _ in events]
+        encoded = [encode(event, id, headers) for event, id in zip(events, ids, strict=True)]
+        self._events._check_ids(encoded)
+        for new, id in zip(encoded, ids, strict=True):
             earlier = self._events._find(new)
             offset = self._events._records.index(earlier or self._events._add(new))
             results.append(Published(id, new.topic, offset, earlier is not None))
@@ -350,6 +362,7 @@ class _Client:
         if within is not ...:
             self._record_within(new, within)
             return id
+        self._events._check_ids([new])
         if not (earlier := self._events._find(new)):
             self._events._add(new)
         return Scheduled(id, new.topic, when, earlier is not None)
@@ -452,6 +465,17 @@ def _is_meant(record: _Record, request: Cancellation) -> bool:
     if request.key is None:
         return record.offset == request.offset or event.id == request.id
     return event.key == request.key
+
+
+def _id_of(event: NewEvent) -> tuple[object, ...]:
+    """An ID with its scope. A cancelled event has no ID."""
+    source = next((value for name, value in event.headers or () if name == "source"), "")
+    return event.topic, bool(event.deliver_at), source, event.id
+
+
+def _is_repeat(event: NewEvent, other: NewEvent) -> bool:
+    is_alike = (event.type, event.key or "") == (other.type, other.key or "")
+    return is_alike and _id_of(event) == _id_of(other)
 
 
 def _emitted_event(encoded: msgspec.Raw, cause: Delivery, service: Service[Any]) -> NewEvent:

@@ -182,8 +182,11 @@ mod slow {
             assert!(!node.publisher().publish_raw("doses", &event).await.unwrap().is_duplicate);
             sleep(6.mins()).await;
         }
+        sleep(6.mins()).await;
+        node.publish(dose("bob", 1).with_id("1").with_header("source", "/ward")).await;
         node.wait_until_settled("counter").await;
         drop(node.stop().await);
         assert_eq!(taken(&at(dir.path()), "ada").unwrap(), Some(2));
+        assert_eq!(taken(&at(dir.path()), "bob").unwrap(), Some(1), "another key is no repeat");
     }
 }

@@ -7,8 +7,8 @@ use tidings_types::cell::{
     Cell, CellConflict, CellSettings, Channel, ChannelCursor, LogPlace, Partitioner,
 };
 use tidings_types::disk_quota::QuotaLimits;
-use tidings_types::duplicate::DuplicateCheck;
-use tidings_types::effect::{CommandReply, Refused};
+use tidings_types::duplicate::{Duplicate, DuplicateCheck};
+use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::{EventTiming, NewEvent};
 use tidings_types::id::{ProducerId, Sequence, TopicId, TypeHash};
@@ -22,6 +22,7 @@ use tidings_types::layout::transaction::Transaction;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::ticket::{Ticket, request_identity};
+use tidings_types::version::ClusterVersion;
 
 use crate::state::StateMachine;
 use crate::support_test::{GROUP, TOPIC, ack, apply, command, create_group, names, with_events};
@@ -170,6 +171,42 @@ fn the_answer_of_the_owner_returns_to_the_cell_that_was_asked() {
     let delivered = Received { delivered_notes: vec![number], ..Received::default() };
     run(&mut owner, CellCommand::Receive(delivered)).unwrap();
     assert_eq!(owner.cells().link().notes_after(0).count(), 0);
+}
+
+/// The cell that is asked rejects a reused ID, also if it only forwards the first event. The owner cannot reject what
+/// another cell has acknowledged, so it stores both requests, and each gets its own answer.
+#[test]
+fn a_reused_id_is_rejected_by_its_cell_and_stored_by_the_owner() {
+    let publish_other_type = |state: &mut StateMachine| {
+        let address = ReplyAddress { group: "group", caller: None, asked_ms: 0, ask: None };
+        let headers = &address.before(&[]);
+        let event =
+            NewEvent { id: "id", kind: "u.v1", key: KEY, time_ms: 1, headers, payload: b"" };
+        let mut records = RecordsBuilder::with_capacity(0);
+        records.push_all(&[event], &[DuplicateCheck::Id]);
+        let section = records.finish(TOPIC, ProducerId::new([1; 16]), Sequence::new(0));
+        match apply(state, SectionKind::Records, &section).pop() {
+            Some(Effect::BatchReply(reply)) => reply.duplicates,
+            other => panic!("{other:?}"),
+        }
+    };
+    let [mut owner, mut asked] = [1, 2].map(running);
+    for state in [&mut owner, &mut asked] {
+        command(state, Command::RaiseVersion(ClusterVersion::SECOND)).unwrap();
+    }
+    apply(&mut asked, SectionKind::Records, &request(false));
+    let rejected = Duplicate { idx: 0, original: Duplicate::ID_IN_USE };
+    assert_eq!(publish_other_type(&mut asked), [rejected]);
+
+    assert_eq!(publish_other_type(&mut owner), []);
+    for (revision, n_duplicates) in [(1, 0), (2, 1)] {
+        let reply = run(&mut owner, CellCommand::Receive(received(2, revision)));
+        assert_eq!(reply, Ok(CommandReply::Appended { n_duplicates }));
+    }
+    for (offset, n_notes) in [(0, 0), (1, 1)] {
+        ack(&mut owner, offset, 1);
+        assert_eq!(owner.cells().link().notes_after(0).count(), n_notes);
+    }
 }
 
 /// A cell in which the handler of [`KEY`] has answered a ticket of cell 2.

@@ -69,6 +69,12 @@ impl AppendedIds {
         generations.rev().find_map(|(_, generation)| generation.get(fingerprint))
     }
 
+    /// Whether it has this fingerprint's ID with any tag, stored at `since_ms` or later.
+    pub(crate) fn has_id(&self, fingerprint: &Fingerprint, since_ms: u64) -> bool {
+        let mut generations = self.generations.range(GenerationKey::all_of(fingerprint));
+        generations.any(|(_, generation)| generation.has_id(fingerprint, since_ms))
+    }
+
     /// Adds an id whose original is an offset. `quota` is called only if the topic has no ids.
     pub(crate) fn insert(&mut self, id: &KnownId, quota: impl FnOnce() -> QuotaId) {
         let Fingerprint { topic, emitter, .. } = id.fingerprint;

@@ -9,7 +9,8 @@
 //! Clones of the state share a sealed generation for good, and a checkpoint copies it without sorting or indexing.
 //!
 //! A new id is taken for a duplicate if its hash equals that of a remembered id. In a topic with 10,000 new ids a
-//! second, that is expected once in 160 million years. With 64 bits, it would be once in ten years.
+//! second, that is expected once in 80 million years. Without its [tag](crate::state::duplicates::identity), a hash has
+//! 64 bits, so such a topic rejects one new id in ten years as being in use.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,7 @@ use tidings_types::limits::{
     DUPLICATE_WINDOW, DUPLICATE_WINDOW_BYTES_MAX, DUPLICATE_WINDOW_IDS_PER_SECOND,
 };
 
-use crate::state::duplicates::id_table::{Fingerprint, KnownId};
+use crate::state::duplicates::id_table::{Fingerprint, KnownId, TAG_MASK};
 
 /// The cluster time for which a generation takes ids.
 pub(crate) const OPEN_MS: u64 = 30_000;
@@ -77,7 +78,7 @@ struct SealedIds {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct PackedId(u128);
 
-/// All bits of an id are in one word, so a lookup reads memory once.
+/// All bits of an id are in one word, so a lookup reads memory once. It ignores tags.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct BloomFilter {
     words: Box<[u64]>,
@@ -130,6 +131,24 @@ impl Generation {
         let place = next.filter(|id| id.hash() == lowest.hash())?.place();
         let original = self.first_offset.saturating_add(place % (1 << OFFSET_BITS));
         Some(KnownId { fingerprint: *fingerprint, original, stored_ms: self.time_of(place) })
+    }
+
+    /// Whether it has this fingerprint's ID with any tag, stored at `since_ms` or later.
+    pub(crate) fn has_id(&self, fingerprint: &Fingerprint, since_ms: u64) -> bool {
+        let lowest = PackedId::new(&fingerprint.lowest_with_id(), 0);
+        let highest = PackedId::new(&fingerprint.highest_with_id(), 0);
+        let is_near = |id: &&PackedId| id.hash() <= highest.hash();
+        let is_match = |id: &PackedId| {
+            id.without_tag().hash() == lowest.hash() && self.time_of(id.place()) >= since_ms
+        };
+        match &self.ids {
+            GenerationIds::Open(ids) => ids.range(lowest..).take_while(is_near).any(is_match),
+            GenerationIds::Sealed(ids) if ids.filter.may_contain(lowest) => {
+                let n_lower = ids.sorted.partition_point(|&id| id < lowest);
+                ids.sorted.iter().skip(n_lower).take_while(is_near).any(is_match)
+            }
+            GenerationIds::Sealed(_) => false,
+        }
     }
 
     /// Adds an id. `false`: the generation is sealed or full, or the id is too far from the first id.
@@ -204,6 +223,10 @@ impl PackedId {
         self.0 >> PLACE_BITS
     }
 
+    const fn without_tag(self) -> Self {
+        Self(self.0 & !((TAG_MASK as u128) << 64))
+    }
+
     const fn place(self) -> u64 {
         self.0 as u64 % (1 << PLACE_BITS)
     }
@@ -226,12 +249,12 @@ impl BloomFilter {
 
     /// The highest bits of the hash choose the word, so sorted ids fill the words in order.
     const fn word_idx(&self, id: PackedId) -> usize {
-        (((id.0 >> 64) * self.words.len() as u128) >> 64) as usize
+        (((id.without_tag().0 >> 64) * self.words.len() as u128) >> 64) as usize
     }
 
-    /// Lower bits of the hash choose the bits in the word, six for each.
+    /// Six bits of the hash choose each bit in the word. The tag leaves a gap, so a multiplication mixes the others.
     fn bits(id: PackedId) -> u64 {
-        let hash = (id.0 >> 64) as u64;
+        let hash = ((id.without_tag().0 >> 64) as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 34;
         (0..BITS_SET_PER_ID).fold(0, |bits, idx| bits | (1 << ((hash >> (6 * idx)) % 64)))
     }
 }

@@ -15,6 +15,8 @@ use crate::state::duplicates::quota_sizes::{QuotaId, QuotaSizes};
 
 /// Size of one id in a checkpoint.
 pub(crate) const KNOWN_ID_BYTES: usize = 50;
+/// The bits of [`Fingerprint::hash`] that a published event's [type and key](crate::state::duplicates::identity) flip.
+pub(crate) const TAG_MASK: u64 = ((1 << 24) - 1) << 12;
 
 /// The identity of an event, which is equal for its duplicates. Events with different ids would have to collide in both
 /// hashes. Topic and emitter are not hashed, so nobody can craft a collision with the events of another topic or group.
@@ -61,6 +63,26 @@ struct TopicIds {
 }
 
 impl Fingerprint {
+    /// The fingerprint of the same event in a cell that only passes it on to the broker. The event may come back, and
+    /// is then no duplicate of itself.
+    pub(crate) const fn forwarded(self) -> Self {
+        Self { hash: !self.hash, ..self }
+    }
+
+    /// Whether both are equal except for their tags.
+    pub(crate) fn has_id_of(&self, other: &Self) -> bool {
+        self.lowest_with_id() == other.lowest_with_id()
+    }
+
+    /// The bounds of the fingerprints that have its ID. Other IDs can lie between them.
+    pub(crate) const fn lowest_with_id(&self) -> Self {
+        Self { hash: self.hash & !TAG_MASK, ..*self }
+    }
+
+    pub(crate) const fn highest_with_id(&self) -> Self {
+        Self { hash: self.hash | TAG_MASK, ..*self }
+    }
+
     const fn shard(&self) -> u8 {
         let [first, ..] = self.id_hash.to_le_bytes();
         first
@@ -77,6 +99,13 @@ pub(crate) struct FingerprintIndex {
 impl FingerprintIndex {
     pub(crate) fn get(&self, fingerprint: &Fingerprint) -> Option<Offset> {
         self.shards.get(&fingerprint.shard())?.get(fingerprint).copied()
+    }
+
+    /// The values of the entries with this fingerprint's ID, and any tag.
+    pub(crate) fn with_id(&self, id: &Fingerprint) -> impl Iterator<Item = Offset> {
+        let shard = self.shards.get(&id.shard()).into_iter();
+        let near = shard.flat_map(|shard| shard.range(id.lowest_with_id()..=id.highest_with_id()));
+        near.filter(|(other, _)| other.has_id_of(id)).map(|(_, &value)| value)
     }
 
     /// Adds or replaces an entry. Returns the value that the fingerprint had before.
@@ -102,6 +131,11 @@ impl IdTable {
 
     pub(crate) fn get(&self, fingerprint: &Fingerprint) -> Option<&KnownId> {
         self.queue.get(self.index.get(fingerprint)?)
+    }
+
+    /// The entries with this fingerprint's ID, and any tag.
+    pub(crate) fn with_id(&self, id: &Fingerprint) -> impl Iterator<Item = &KnownId> {
+        self.index.with_id(id).filter_map(|number| self.queue.get(number))
     }
 
     /// The numbers of the scheduled events of a topic with this id, from any source.

@@ -7,7 +7,7 @@
 //!
 //! [`producers`](crate::state::duplicates::producers) recognizes a batch that one process sends again. This module recognizes
 //! an event that a caller publishes again, through any process and in any batch. It remembers a
-//! fingerprint of each event that has a [`DuplicateCheck`], for [`DUPLICATE_WINDOW`] of cluster time
+//! fingerprint of each event that has an [`Identity`], for [`DUPLICATE_WINDOW`] of cluster time
 //! since the original was stored, and for as long as a scheduled original waits. The id of a request also counts
 //! for as long as the [`RequestTable`] has that request.
 
@@ -15,10 +15,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::duplicate::{Duplicate, DuplicateCheck};
+use tidings_types::duplicate::Duplicate;
 use tidings_types::effect::OffsetRange;
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::layout::scheduled::ScheduledRef;
 use tidings_types::limits::{
@@ -28,10 +27,13 @@ use tidings_types::memory_scale::MemoryScale;
 use tidings_types::offset::Offset;
 use tidings_types::ownership::Ownership;
 use tidings_types::seam::millis;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use tidings_types::version::ClusterVersion;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::state::duplicates::appended_ids::{AppendedIds, Evicted};
 use crate::state::duplicates::id_table::{Fingerprint, IdTable, KnownId};
+use crate::state::duplicates::identity::Identity;
+use crate::state::duplicates::publishes::{Candidate, Found, Publishes};
 use crate::state::duplicates::quota_sizes::QuotaId;
 use crate::state::requests::table::RequestTable;
 
@@ -68,48 +70,17 @@ pub(crate) struct IdOrigin<'a> {
     pub(crate) emitter: Option<GroupId>,
     /// Present if the topic is shared.
     pub(crate) ownership: Option<&'a Ownership>,
-}
-
-impl Fingerprint {
-    /// The fingerprint of the same event in a cell that only passes it on to the broker. The event may come back, and
-    /// is then no duplicate of itself.
-    pub(crate) const fn forwarded(self) -> Self {
-        Self { hash: !self.hash, ..self }
-    }
-
-    pub(crate) fn of(records: &Records, emitter: Option<GroupId>, event: &Event) -> Option<Self> {
-        let content = [event.kind().as_bytes(), event.key(), event.payload()];
-        let time = event.time_ms.to_le_bytes();
-        let (content, time): (&[&[u8]], &[u8]) = match event.check {
-            DuplicateCheck::Off => return None,
-            DuplicateCheck::Id => (&[], &[]),
-            DuplicateCheck::Content => (&content, &[]),
-            DuplicateCheck::ContentAndTime => (&content, &time),
-        };
-        let id = event.id().as_bytes();
-        let source = event.header(SOURCE).unwrap_or_default();
-        let fields = [id, source.as_bytes(), time].into_iter().chain(content.iter().copied());
-        let mut hash =
-            fields.fold(event.check as u64, |seed, field| xxh3_64_with_seed(field, seed));
-        if event.check != DuplicateCheck::Id {
-            for key in event.broker_keys() {
-                hash = xxh3_64_with_seed(key, hash);
-            }
-        }
-        let topic = records.topic;
-        let is_scheduled = records.is_scheduled();
-        Some(Self { id_hash: xxh3_64(id), topic, is_scheduled, emitter, hash })
-    }
+    pub(crate) version: ClusterVersion,
 }
 
 impl RecentIds {
     /// Returns the duplicates of a valid section, and remembers its other events. These events get the
     /// offsets from `first` on, or these sequences if they are scheduled. `quota` gives the quota of their topic.
-    /// A new event is left out too unless `has_capacity` accepts it.
+    /// A publish that reuses an ID is left out too, and so is a new event unless `has_capacity` accepts it.
     pub(crate) fn admit(
         &mut self,
         records: &Records,
-        IdOrigin { emitter, ownership }: IdOrigin<'_>,
+        IdOrigin { emitter, ownership, version }: IdOrigin<'_>,
         first: Offset,
         now_ms: u64,
         requests: &RequestTable,
@@ -120,29 +91,44 @@ impl RecentIds {
         if !records.has_duplicate_checks() {
             return duplicates;
         }
-        for (idx, event) in (0_u32..).zip(records.events().flatten()) {
-            let Some(fingerprint) = Fingerprint::of(records, emitter, &event) else {
-                continue;
-            };
-            let ownership = ownership.filter(|_| !event.is_from_broker());
-            let find = |it| self.find(&it, &event, now_ms, requests);
-            let original = ownership.and_then(|_| find(fingerprint.forwarded()));
-            if let Some(original) = original.or_else(|| find(fingerprint)) {
-                duplicates.push(Duplicate { idx, original });
-                continue;
-            }
-            if !has_capacity(&event) {
-                duplicates.push(Duplicate { idx, original: Duplicate::REFUSED });
+        let may_forward = |event: &Event| ownership.is_some() && !event.is_from_broker();
+        let find = |ids: &Self, candidate: &Candidate| {
+            ids.find(candidate, may_forward(&candidate.event), now_ms, requests)
+        };
+        let mut found = Vec::new();
+        for publish in Publishes::of(records, emitter, version).iter() {
+            found.clear();
+            found.extend(publish.events.iter().map(|candidate| find(self, candidate)));
+            if let Some(rejected) = publish.rejection(&found) {
+                duplicates.extend(rejected);
                 continue;
             }
-            let place = first.plus(u64::from(idx) - duplicates.len() as u64);
-            let original = if records.is_scheduled() { event.time_ms } else { place.get() };
-            let is_forwarded = ownership.is_some_and(|it| !it.tenure_of(&event).is_direct());
-            let fingerprint = if is_forwarded { fingerprint.forwarded() } else { fingerprint };
-            let id = KnownId { fingerprint, original, stored_ms: now_ms };
-            self.insert(id, &quota);
-            if records.is_scheduled() {
-                self.waiting.insert(place, id, &quota);
+            for (candidate, &found) in publish.events.iter().zip(&found) {
+                let &Candidate { idx, ref event, identity: Some(mut identity), .. } = candidate
+                else {
+                    continue;
+                };
+                let found = if publish.has_equal_ids { find(self, candidate) } else { found };
+                if let Found::Original(original) = found {
+                    duplicates.push(Duplicate { idx, original });
+                    continue;
+                }
+                if !has_capacity(event) {
+                    duplicates.push(Duplicate { idx, original: Duplicate::REFUSED });
+                    continue;
+                }
+                let place = first.plus(u64::from(idx) - duplicates.len() as u64);
+                let original = if records.is_scheduled() { event.time_ms } else { place.get() };
+                if may_forward(event)
+                    && ownership.is_some_and(|ownership| !ownership.tenure_of(event).is_direct())
+                {
+                    identity = identity.forwarded();
+                }
+                let id = KnownId { fingerprint: identity.tagged, original, stored_ms: now_ms };
+                self.insert(id, &quota);
+                if records.is_scheduled() {
+                    self.waiting.insert(place, id, &quota);
+                }
             }
         }
         self.make_room();
@@ -153,6 +139,7 @@ impl RecentIds {
     pub(crate) fn remember(
         &mut self,
         records: &Records,
+        version: ClusterVersion,
         first: Offset,
         now_ms: u64,
         quota: impl Fn() -> QuotaId,
@@ -161,8 +148,9 @@ impl RecentIds {
             return;
         }
         for (original, event) in (first.get()..).zip(records.events().flatten()) {
-            let fingerprint = Fingerprint::of(records, None, &event);
-            if let Some(fingerprint) = fingerprint.filter(|it| self.original(it, now_ms).is_none())
+            if let Some(Identity { tagged: fingerprint, .. }) =
+                Identity::of(records, None, &event, version)
+                && self.original(&fingerprint, now_ms).is_none()
             {
                 self.insert(KnownId { fingerprint, original, stored_ms: now_ms }, &quota);
             }
@@ -211,6 +199,7 @@ impl RecentIds {
     pub(crate) fn recall(
         &self,
         records: &Records,
+        version: ClusterVersion,
         offsets: OffsetRange,
         now_ms: u64,
         requests: &RequestTable,
@@ -220,18 +209,28 @@ impl RecentIds {
             return Some(duplicates);
         }
         let mut next = offsets.first;
-        for (idx, event) in (0_u32..).zip(records.events().flatten()) {
-            if let Some(fingerprint) = Fingerprint::of(records, None, &event) {
-                let find = |it| self.find(&it, &event, now_ms, requests);
-                let original = find(fingerprint.forwarded()).or_else(|| find(fingerprint));
-                // If the request was forgotten and not refused, an offset is left over in the end.
-                let original = original.or(event.reply_address().map(|_| Duplicate::REFUSED))?;
-                if original != next.get() || !offsets.contains(next) {
-                    duplicates.push(Duplicate { idx, original });
-                    continue;
-                }
+        for publish in Publishes::of(records, None, version).iter() {
+            let found = publish.events.iter().map(|event| self.find(event, true, now_ms, requests));
+            let found: Vec<_> = found.collect();
+            if let Some(rejected) = publish.rejection(&found) {
+                duplicates.extend(rejected);
+                continue;
             }
-            next = next.next();
+            for (candidate, found) in publish.events.iter().zip(found) {
+                if candidate.identity.is_some() {
+                    let original = match found {
+                        Found::Original(original) => original,
+                        // If the request was forgotten and not refused, an offset is left over in the end.
+                        _ if candidate.event.reply_address().is_some() => Duplicate::REFUSED,
+                        _ => return None,
+                    };
+                    if original != next.get() || !offsets.contains(next) {
+                        duplicates.push(Duplicate { idx: candidate.idx, original });
+                        continue;
+                    }
+                }
+                next = next.next();
+            }
         }
         (next == offsets.first.plus(offsets.n_events.into())).then_some(duplicates)
     }
@@ -302,15 +301,56 @@ impl RecentIds {
             && self.waiting.restore(WAITING_MAX, Offset::new(last_sequence))
     }
 
-    /// The original of an event with this fingerprint, among the recent ids and the requests.
+    /// Looks for an event among the recent ids and the requests. `may_be_forwarded`: also among those that this cell
+    /// has passed on.
     fn find(
         &self,
-        fingerprint: &Fingerprint,
-        event: &Event,
+        candidate: &Candidate,
+        may_be_forwarded: bool,
         now_ms: u64,
         requests: &RequestTable,
-    ) -> Option<u64> {
-        self.original(fingerprint, now_ms).or_else(|| kept_request(requests, event, fingerprint))
+    ) -> Found {
+        let Some(identity) = candidate.identity else { return Found::Nothing };
+        // Other events than requests cost no lookup there.
+        let requests = candidate.event.reply_address().and(Some(requests));
+        let find = |identity| self.find_as(identity, now_ms, requests);
+        if may_be_forwarded {
+            find(identity.forwarded()).or_else(|| find(identity))
+        } else {
+            find(identity)
+        }
+    }
+
+    fn find_as(&self, identity: Identity, now_ms: u64, requests: Option<&RequestTable>) -> Found {
+        let Identity { tagged, untagged } = identity;
+        let mut found = Found::Nothing;
+        // This is the only lookup for a new ID.
+        if identity.has_short_tag() {
+            if !self.has_id(&tagged, now_ms) && !requests.is_some_and(|table| table.has_id(&tagged))
+            {
+                return Found::Nothing;
+            }
+            found = Found::OtherEvent;
+        }
+        let original_of = |fingerprint| {
+            let recent = self.original(fingerprint, now_ms);
+            recent.or_else(|| Some(requests?.offset_of(fingerprint)?.get()))
+        };
+        let mut original = original_of(&tagged);
+        if original.is_none() && untagged != tagged {
+            original = original_of(&untagged);
+        }
+        original.map_or(found, Found::Original)
+    }
+
+    /// Whether an event with this fingerprint's ID is remembered, whatever its type and key.
+    fn has_id(&self, fingerprint: &Fingerprint, now_ms: u64) -> bool {
+        if fingerprint.is_scheduled {
+            self.scheduled.with_id(fingerprint).any(|id| is_in_window(id.stored_ms, now_ms))
+                || self.waiting.with_id(fingerprint).next().is_some()
+        } else {
+            self.appended.has_id(fingerprint, now_ms.saturating_sub(millis(DUPLICATE_WINDOW)))
+        }
     }
 
     fn original(&self, fingerprint: &Fingerprint, now_ms: u64) -> Option<u64> {
@@ -323,12 +363,6 @@ impl RecentIds {
         };
         id.map(|id| id.original)
     }
-}
-
-/// The offset of the request that this event repeats. Other events than requests cost no lookup.
-fn kept_request(requests: &RequestTable, event: &Event, fingerprint: &Fingerprint) -> Option<u64> {
-    event.reply_address()?;
-    requests.offset_of(fingerprint).map(Offset::get)
 }
 
 fn is_in_window(stored_ms: u64, now_ms: u64) -> bool {

@@ -30,7 +30,6 @@ use tidings_types::store::{KeyRange, MoveTable, StoreWrite, Table, successor};
 use crate::state::asks::complete;
 use crate::state::asks::kept_ask::{EventTemplate, Item, ItemStage, KeptAsk};
 use crate::state::cells::ownership;
-use crate::state::duplicates::id_table::Fingerprint;
 use crate::state::groups::table::group_mut;
 use crate::state::moves::common::{
     FIRST_VIRTUAL_OFFSET, advance_ingress, change_rows, clear, fence_ingress_topics,
@@ -42,7 +41,7 @@ use crate::state::requests::table::{AskId, Asker, Request, ReturnAddress};
 use crate::state::steps::table::Cancelling;
 use crate::state::subscriptions::subscription::Subscription;
 use crate::state::topics::append::{append_moved, check_records};
-use crate::state::{StateMachine, dead_letters, steps};
+use crate::state::{StateMachine, dead_letters, passed_over, steps};
 
 /// Begins an attempt for those partitions of an offer whose epochs this cell has not passed.
 pub(super) fn begin(
@@ -288,10 +287,11 @@ fn append(
                 state.moves().table().incoming.as_ref().is_some_and(|incoming| {
                     !incoming.translation.groups.values().any(|&known| known == group)
                 });
+            let mark_of = |idx: u32| of_section.get(&idx)?.fate.marks.get(&group).copied();
+            note_passed_over(state, group, records, first, mark_of);
             let found = group_mut(&mut state.groups, group).expect("it reads the topic");
             let subscription = found.subscriptions.get_mut(&topic).expect("it reads the topic");
             subscription.marks.moved_until = first.plus(records.n_events.into());
-            let mark_of = |idx: u32| of_section.get(&idx)?.fate.marks.get(&group).copied();
             adopt_marks(subscription, records, first, mark_of, &offsets);
             if is_unknown_to_sender && records.n_events > 0 {
                 let events = first..first.plus(records.n_events.into());
@@ -323,6 +323,28 @@ fn append(
             }
         }
     }
+}
+
+/// Lets a later handler get the events from `first` on that the group has passed over in their old cell.
+fn note_passed_over(
+    state: &mut StateMachine,
+    group: GroupId,
+    records: &Records,
+    first: Offset,
+    mark_of: impl Fn(u32) -> Option<ReplayMark>,
+) {
+    let is_ignored = |idx| mark_of(idx) == Some(ReplayMark::Ignored);
+    if !(0..records.n_events).any(is_ignored) {
+        return; // The events need not be decompressed.
+    }
+    let mut ignored = Vec::new();
+    for (idx, event) in (0..records.n_events).zip(records.events().flatten()) {
+        if is_ignored(idx) {
+            let position = TopicOffset::new(records.topic, first.plus(idx.into()));
+            ignored.push((position, event.type_hash()));
+        }
+    }
+    passed_over::note(state, group, ignored.into_iter());
 }
 
 /// Takes the marks of the events that were appended from `first` on. Those at the ascending offsets `settled` are about
@@ -431,7 +453,7 @@ fn keep_answer(
 ) {
     let Some(address) = event.reply_address() else { return };
     let Some(group) = state.groups().asked_as(address.group) else { return };
-    let fingerprint = Fingerprint::of(records, None, event);
+    let fingerprint = state.requests().fingerprint(records, event);
     let Some(fingerprint) = fingerprint.filter(|it| state.requests.offset_of(it).is_none()) else {
         return;
     };

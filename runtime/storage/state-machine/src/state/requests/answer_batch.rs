@@ -16,7 +16,7 @@ use tidings_types::limits::{
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 use tidings_types::store::{KeyRange, StoreWrite};
 
-use crate::state::duplicates::id_table::Fingerprint;
+use crate::state::duplicates::id_table::{Fingerprint, TAG_MASK};
 
 /// The offsets in one block. A request's *slot* is its place in that block.
 const BLOCK_OFFSETS: u64 = 1_024;
@@ -280,8 +280,9 @@ impl Answered<'_> {
         self.record.identity == identity as u32
     }
 
-    pub(super) fn has_fingerprint(self, fingerprint: &Fingerprint) -> bool {
-        self.record.fingerprint_hash == fingerprint.hash
+    /// As [`Fingerprint::has_id_of`].
+    pub(super) fn has_id_of(self, fingerprint: &Fingerprint) -> bool {
+        self.record.fingerprint_hash & !TAG_MASK == fingerprint.hash & !TAG_MASK
             && self.record.id_hash == fingerprint.id_hash as u32
             && self.batch.topic == fingerprint.topic
             && fingerprint.emitter.is_none()

@@ -20,7 +20,7 @@ use tidings_types::seam::millis;
 
 use crate::collections::chunked_map::ChunkedMap;
 use crate::collections::tally::Tally;
-use crate::state::duplicates::id_table::Fingerprint;
+use crate::state::duplicates::id_table::{Fingerprint, TAG_MASK};
 use crate::state::requests::answer_batch::{AnswerBatch, Answered, Caller, NewAnswer, block_of};
 use crate::state::requests::usage::Usage;
 
@@ -35,6 +35,8 @@ const PINNED_BATCHES_MAX: usize = 256;
 /// The bits of an [`IdIndex`] entry that hold the batch number.
 const NUMBER_MASK: u64 = (1 << 48) - 1;
 const ID_SHARDS: u64 = 4_096;
+
+const _: () = assert!(IdIndex::short_hash(TAG_MASK) == 0, "the index finds an ID with any tag");
 
 /// An upper bound for the checkpoint size of an index that takes this much memory.
 pub(crate) const fn checkpoint_bytes(memory_bytes: usize) -> usize {
@@ -75,9 +77,19 @@ impl AnswerIndex {
     }
 
     pub(super) fn offset_of(&self, fingerprint: &Fingerprint) -> Option<Offset> {
-        let batches = self.by_id.candidates(fingerprint.hash).map(|number| self.batch(number));
-        let found = batches.flat_map(AnswerBatch::iter).find(|it| it.has_fingerprint(fingerprint));
+        let mut with_id = self.with_id(fingerprint);
+        let found = with_id.find(|answered| answered.fingerprint_hash() == fingerprint.hash);
         Some(found?.position().offset)
+    }
+
+    pub(super) fn has_id(&self, fingerprint: &Fingerprint) -> bool {
+        self.with_id(fingerprint).next().is_some()
+    }
+
+    /// The requests with this fingerprint's ID, and any tag.
+    fn with_id(&self, fingerprint: &Fingerprint) -> impl Iterator<Item = Answered<'_>> {
+        let batches = self.by_id.candidates(fingerprint.hash).map(|number| self.batch(number));
+        batches.flat_map(AnswerBatch::iter).filter(|answered| answered.has_id_of(fingerprint))
     }
 
     pub(super) fn in_scope(&self, scope: &ErasureScope) -> impl Iterator<Item = Answered<'_>> {

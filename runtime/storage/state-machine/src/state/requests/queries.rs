@@ -7,7 +7,7 @@ use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::cell_command::RequestName;
 use tidings_types::layout::headers::SOURCE;
-use tidings_types::layout::records::Event;
+use tidings_types::layout::records::{Event, Records};
 use tidings_types::layout::reply::Reply;
 use tidings_types::limits::{DUPLICATE_WINDOW, REQUEST_OPEN_MAX};
 use tidings_types::name::{GroupName, service_of};
@@ -18,6 +18,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::state::StateMachine;
 use crate::state::asks::pages::{Block, PageId, Role};
+use crate::state::duplicates::id_table::Fingerprint;
+use crate::state::duplicates::identity::Identity;
 use crate::state::requests::table::{Asker, CallerLoad, Request, Stage};
 
 /// What the answer of a group to a ticket would do.
@@ -166,6 +168,11 @@ impl RequestQueries<'_> {
             return None;
         }
         Some(page)
+    }
+
+    /// The fingerprint that recognizes repeats of the request in this event.
+    pub(crate) fn fingerprint(self, records: &Records, event: &Event) -> Option<Fingerprint> {
+        Some(Identity::of(records, None, event, self.state.version)?.tagged)
     }
 
     /// The unsettled request of an event in the current entry.

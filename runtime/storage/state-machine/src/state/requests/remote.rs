@@ -21,7 +21,6 @@ use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ticket::Ticket;
 
 use crate::state::asks::pages::Update;
-use crate::state::duplicates::id_table::Fingerprint;
 use crate::state::requests::table::{Asker, Request, ReturnAddress, Stage};
 use crate::state::{StateMachine, requests};
 
@@ -70,7 +69,7 @@ pub(crate) fn open_remote_request(
         return send_answer(state, address, Answer::Unavailable, 0, effects);
     };
     // As the request of a caller, it keeps its answer for a repeat that comes through any cell.
-    let fingerprint = Fingerprint::of(records, None, event).filter(|it| {
+    let fingerprint = state.requests().fingerprint(records, event).filter(|it| {
         reply_address.ask.is_none()
             && state.requests.offset_of(it).is_none()
             && state.requests.admits(reply_address.caller, group, &mut 0)

@@ -162,6 +162,11 @@ impl RequestTable {
         self.offsets.get(fingerprint).or_else(|| self.answers.offset_of(fingerprint))
     }
 
+    /// Whether an open or answered request has this fingerprint's ID, with any tag.
+    pub(crate) fn has_id(&self, fingerprint: &Fingerprint) -> bool {
+        self.offsets.with_id(fingerprint).next().is_some() || self.answers.has_id(fingerprint)
+    }
+
     /// The positions of the forwarded requests with this name. A request that moves away and back has several.
     pub(crate) fn forwarded(&self, name: RequestName) -> Vec<TopicOffset> {
         self.forwarded.get(Offset::new(name.0)).cloned().unwrap_or_default()

@@ -41,8 +41,13 @@ pub(crate) fn apply_records(
     }
     let answer = match state.producers.check(producer, sequence, state.ts_ms) {
         SequenceCheck::Known(answer) => answer.and_then(|offsets| {
-            let duplicates =
-                state.recent_ids.recall(&records, offsets, state.ts_ms, &state.requests);
+            let duplicates = state.recent_ids.recall(
+                &records,
+                state.version,
+                offsets,
+                state.ts_ms,
+                &state.requests,
+            );
             Ok((offsets, duplicates.ok_or(Refused::ResultExpired { sequence })?))
         }),
         SequenceCheck::Next => {
@@ -101,7 +106,7 @@ pub(crate) fn append_moved(
 ) -> Offset {
     let first = state.topics.end(records.topic);
     let quota = || id_quota(&state.topics, &state.credentials, records.topic);
-    state.recent_ids.remember(records, first, state.ts_ms, quota);
+    state.recent_ids.remember(records, state.version, first, state.ts_ms, quota);
     assign_offsets(state, at, records, &[], effects).first
 }
 
@@ -168,7 +173,7 @@ pub(crate) fn admit_ids(
     let ownership = state.topics.ownership_of(records.topic).map(Arc::as_ref);
     let emitter = if ownership.is_some() { None } else { emitter };
     let ownership = if records.is_scheduled() { None } else { ownership };
-    let origin = IdOrigin { emitter, ownership };
+    let origin = IdOrigin { emitter, ownership, version: state.version };
     let mut n_added_bytes = 0;
     let has_capacity = |event: &Event| {
         // Another cell has acknowledged an event from the broker, so only its answer can be refused.
