@@ -12,7 +12,7 @@ fn n_starts(it: &Deployment, id: &str) -> usize {
 }
 
 /// The handler has a timeout of 0.1 s, and ignores it. A second process is idle.
-pub(super) fn a_retry_waits_for_a_handler_that_goes_on_after_its_timeout(it: &Deployment) {
+pub(super) fn a_handler_that_succeeds_after_its_timeout_runs_once(it: &Deployment) {
     let hold = it.hold("stubborn");
     it.publish("jobs", [event("stubborn.v1", "stubborn", "stubborn")]);
     it.wait_for_step("stubborn", "start 1");
@@ -21,7 +21,8 @@ pub(super) fn a_retry_waits_for_a_handler_that_goes_on_after_its_timeout(it: &De
     assert_eq!(it.steps("stubborn"), ["start 1"]);
     drop(hold);
     it.wait_until_settled("jobs");
-    assert_eq!(it.steps("stubborn")[..2], ["start 1", "end"]);
+    assert_eq!(it.steps("stubborn"), ["start 1", "end"]);
+    assert_eq!(it.dead_letter("stubborn"), None);
 }
 
 /// During each run of the job, another handler succeeds, and leaves work behind that kills the process.

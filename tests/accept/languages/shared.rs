@@ -51,7 +51,7 @@ const ONE_PROCESS: &[Case] = cases![
 
 /// These cases share a node and the processes `blue` and `green`.
 const TWO_PROCESSES: &[Case] = cases![
-    blame::a_retry_waits_for_a_handler_that_goes_on_after_its_timeout,
+    blame::a_handler_that_succeeds_after_its_timeout_runs_once,
     operations::the_status_names_each_process,
     operations::a_broadcast_reaches_each_process,
     operations::limits_of_concurrency_hold_across_processes,
@@ -129,6 +129,7 @@ const WORKFLOWS: &[Case] = cases![
     workflows::a_mistake_pauses_the_run_until_it_is_fixed,
     workflows::continue_as_new_keeps_the_caller_and_the_signals,
     workflows::results_may_exceed_one_commit,
+    workflows::a_result_is_private_to_its_caller,
 ];
 
 const LARGE_ASKS: &[Case] = cases![asks::a_large_ask_is_read_in_pages,];

@@ -202,6 +202,16 @@ pub(super) fn a_result_that_does_not_round_trip_is_rejected(it: &Deployment) {
     }
 }
 
+/// `ship` has had its two calls, and nothing has compensated for the second, whose outcome is unknown.
+#[track_caller]
+fn assert_ship_was_interrupted_for_good(it: &Deployment, id: &str) {
+    let dead_letter = it.dead_letter(id).unwrap();
+    assert_contains(dead_letter["message"].as_str().unwrap(), "interrupted in its last attempt");
+    assert_eq!(n_calls(it, id, "ship"), 2);
+    assert_eq!(n_calls(it, id, "refund"), 0);
+    assert_eq!(caught(it, id), [""; 0]);
+}
+
 /// The deploy interrupts the second call of `ship`. For one checkout, that is the step's last attempt.
 pub(super) fn a_deploy_never_triggers_a_compensation(language: Language) {
     let mut it = Deployment::on_one_node(language);
@@ -219,6 +229,9 @@ pub(super) fn a_deploy_never_triggers_a_compensation(language: Language) {
     drop(holds);
     let _new = it.start(["merchant"]);
     it.wait_until_settled("checkouts");
+    assert_ship_was_interrupted_for_good(&it, "two_attempts");
+    redrive(&it, "two_attempts");
+    it.wait_for_step("two_attempts", "did confirm");
     for id in ids {
         assert_eq!(effects(&it, id), SHIPPED, "{id}");
         assert!(caught(&it, id).is_empty(), "{id}");
@@ -252,9 +265,7 @@ pub(super) fn step_attempts_survive_a_crash(language: Language) {
     it.switch_to(language.next());
     let _new = it.start(["merchant"]);
     it.wait_until_settled("checkouts");
-    assert_eq!(effects(&it, "order"), REFUNDED);
-    assert_eq!(n_calls(&it, "order", "ship"), 2);
-    assert_eq!(caught(&it, "order"), ["an unknown outcome"]);
+    assert_ship_was_interrupted_for_good(&it, "order");
 }
 
 /// `ship` has no retry policy, so the journal does not show its interrupted call.

@@ -46,7 +46,7 @@ pub enum StepDecision {
 }
 
 impl StepPolicy {
-    /// Whether the policy can run out. Such a step records the start of each call, so that crashes count.
+    /// Whether the policy can run out. Such a step records the start of each call, so that interrupted calls count.
     pub const fn is_bounded(&self) -> bool {
         self.attempts.is_some() || self.retry_for.is_some()
     }

@@ -72,7 +72,10 @@ async def test_a_success_after_the_timeout_counts(kind: str, tidings_node: Start
             await working
         cx.emit(Done())
 
-    service.on({"def": in_thread, "step": in_thread, "batch": in_batch}.get(kind, in_task))
+    if kind == "batch":
+        service.on(in_batch)
+    else:
+        service.on(in_thread if kind in ("def", "step") else in_task)
     node = await tidings_node(service)
     await node.publish(Job())
     await node.wait_until_settled()

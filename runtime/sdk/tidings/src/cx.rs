@@ -139,9 +139,12 @@ impl Cx {
 
     /// Runs blocking code on tokio's blocking pool, and returns its result.
     ///
-    /// Prefer it to `spawn_blocking`. A thread cannot be cancelled, so if the handler times out, is cancelled or drops
-    /// this future, the event stays open until `call` returns. Neither its retry nor its key's next event overlaps the
-    /// call. The key continues anyway ten minutes after the timeout or cancellation, or if the handler panics.
+    /// Prefer it to `spawn_blocking`. A thread cannot be cancelled, so a timeout that expires during `call` starts over
+    /// when it returns, and the handler can still succeed. Only an inbox transaction's timeout is never extended.
+    ///
+    /// If the handler is cancelled or drops this future, the event stays open until `call` returns. Neither its retry
+    /// nor its key's next event overlaps the call. The key continues anyway ten minutes after the timeout or
+    /// cancellation, or if the handler panics.
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -228,7 +231,7 @@ impl StateCx {
     /// # }
     /// ```
     ///
-    /// The handled event becomes a dead letter in these cases:
+    /// The handled event [pauses its key](crate::handler::HandlerExt::on_max_attempts) in these cases:
     /// - The name is not 1 to 128 bytes long, or the key would have more than 16 timers, counting its expiry.
     /// - The name starts with `tidings.`, which is reserved for workflows.
     /// - The plan has no handler for `Timer`.

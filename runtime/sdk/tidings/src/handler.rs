@@ -92,7 +92,7 @@ pub trait HandlerExt<A>: Sized {
     }
 
     /// Sets the timeout for each handler call. Default: 30 s. When it expires, the call is cancelled at an await point
-    /// and the attempt fails. The retry waits for calls in [`cx.blocking`](crate::cx::Cx::blocking), but can overlap
+    /// and the attempt fails. A running [`cx.blocking`](crate::cx::Cx::blocking) extends it, but the retry can overlap
     /// tasks that the handler spawned itself.
     fn timeout(self, timeout: Duration) -> WithOption<Self> {
         WithOption { handler: self, option: HandlerOption::Timeout(timeout) }
@@ -111,14 +111,13 @@ pub trait HandlerExt<A>: Sized {
 
     /// Sets the retry policy: the number of attempts, and the delays between them.
     ///
-    /// Default: 20 attempts. Each delay is random, between zero and a limit that doubles from 100 ms to 30 s. Together
-    /// the delays take about three minutes (176 s on average, 351 s at most). Failures don't use up an attempt while
-    /// the type's circuit breaker is open, and neither does [`retry_in`](crate::failure::FailureExt::retry_in). A retry
-    /// goes to another process, and the runtime gives up on an event only after it has failed in three processes, or in
-    /// all working ones.
+    /// Default: an event is retried for a day after its first failure, and at least 20 times. Twenty timeouts in a row
+    /// end the retries earlier. In a broadcast service or a topic on your broker, an event without steps gets 20
+    /// attempts. Each delay is random, between zero and a limit that doubles from 100 ms to 30 s.
     ///
-    /// *Work in progress* is retried for a day instead, unless you set [`Retry::attempts`]. That covers a timer, an
-    /// ask's answers, and an event that has started a step.
+    /// Failures don't use up an attempt while the type's circuit breaker is open, and neither does
+    /// [`retry_in`](crate::failure::FailureExt::retry_in). A retry goes to another process, and the runtime gives up on
+    /// an event only after it has failed in three processes, or in all working ones.
     fn retry(self, retry: Retry) -> WithOption<Self> {
         WithOption { handler: self, option: HandlerOption::Retry(retry) }
     }
@@ -134,8 +133,8 @@ pub trait HandlerExt<A>: Sized {
         WithOption { handler: self, option: HandlerOption::WaitLimit(wait_limit) }
     }
 
-    /// Sets what happens to an event after its last attempt, or after its [`wait_limit`](Self::wait_limit). Default: it
-    /// becomes a dead letter, except that a stateful service's [work in progress](Self::retry) pauses its key.
+    /// Sets what happens to an event after its last attempt, or after its [`wait_limit`](Self::wait_limit). Default: in a
+    /// stateful service it pauses its key, and otherwise it becomes a dead letter.
     ///
     /// The same happens immediately to an event that cannot be decoded, or whose handler produces a state, an emitted
     /// event or a reply that cannot be stored.

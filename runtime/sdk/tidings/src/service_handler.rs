@@ -74,6 +74,11 @@ impl Handler for ServiceHandler {
         Box::pin(IN_WORKER.scope((), self.run_all(events)))
     }
 
+    #[cfg(feature = "postgres")]
+    fn has_transactions(&self) -> bool {
+        self.worker_context.database.is_some()
+    }
+
     fn stop(&mut self) -> BoxFuture<'_, ()> {
         (self.stop)(&mut *self.service)
     }

@@ -59,7 +59,8 @@
 //! - **Results are looked up by step name.** The code between steps is unrestricted, and a deploy can add, remove and
 //!   reorder steps. In a loop, give each iteration its own name, such as `format!("page-{n}")`.
 //! - **A call can still run twice,** if its process crashes before the commit. It therefore receives an idempotency
-//!   key, which is the same on every attempt. Pass it to the system that you call.
+//!   key, which is the same on every attempt. Pass it to the system that you call. If that system takes none, set
+//!   [`attempts(1)`](Step::attempts).
 //! - **Only the result is kept.** Return what you need from the call, and change the state or emit events after the
 //!   step. Doing either inside a step does not compile, and a write to a map or the inbox transaction fails the
 //!   attempt.
@@ -243,9 +244,12 @@ impl<'a, T> Step<'a, T> {
         self
     }
 
-    /// Fails the step after this many failed calls, including timeouts and crashes. Errors that are
+    /// Limits the step to this many calls, including those that time out or are interrupted. Errors that are
     /// [`unavailable`](crate::failure::FailureExt::unavailable) or [`retry_in`](crate::failure::FailureExt::retry_in)
     /// don't count.
+    ///
+    /// If the last call fails, so does the step. If a deploy, a crash or the handler's timeout interrupts it, the key
+    /// pauses or the event becomes a dead letter, and the handler sees no failure to compensate for.
     ///
     /// # Panics
     /// If `attempts` is 0.
@@ -277,7 +281,7 @@ impl<'a, T> Step<'a, T> {
     }
 
     /// Drops a call that takes longer. That is an ordinary error with an unknown outcome. The handler's timeout still
-    /// covers the whole attempt.
+    /// covers the whole attempt. A running [`cx.blocking`](crate::cx::Cx::blocking) extends both.
     pub fn timeout(mut self, limit: Duration) -> Self {
         self.options().timeout = Some(limit);
         self

@@ -449,6 +449,9 @@ function suspended(host: Host, event: LeasedEvent, suspension: Suspension): Outc
   return { outcome, error, delay_ms: Math.min(delayMs, DELAY_MS_MAX) };
 }
 
+/** The attempts of an event whose failures are warnings. */
+const WARNED_ATTEMPTS = 20;
+
 /** Logs a failure, and returns its outcome. Only a failure that no retry follows is an error, and has a trace. */
 export function failed(
   host: Host,
@@ -461,7 +464,9 @@ export function failed(
   const log = logOf(host, event);
   const isLast = FATAL.includes(outcome) || (event.is_last_attempt && !WAITING.includes(outcome));
   if (!isLast) {
-    log.warn("the attempt has failed", { outcome, error, err });
+    // A day of retries would otherwise log thousands of warnings for each event.
+    const level = event.attempt > WARNED_ATTEMPTS ? "debug" : "warn";
+    log[level]("the attempt has failed", { outcome, error, err });
     return { outcome, error };
   }
   log.error("the last attempt has failed", { outcome, error, err });

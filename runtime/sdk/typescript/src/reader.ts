@@ -17,6 +17,7 @@ export interface ReadHost {
 interface ReadingCall {
   readonly signal: AbortSignal;
   readonly timeoutMs: number;
+  readonly isOverdue?: boolean;
 }
 
 export class CallReader {
@@ -34,8 +35,10 @@ export class CallReader {
 
   /** Like {@link read}, but leaves a failure to the caller. */
   send<T>(request: Request): Promise<T> {
-    const { signal, timeoutMs } = this.call;
-    return this.host.read<T>({ ...request, signal }, Math.max(timeoutMs / 2, READ_MS_MIN));
+    const { signal, timeoutMs, isOverdue } = this.call;
+    // A handler that has outlasted its timeout may need this read to record its finished work.
+    const sent = isOverdue ? request : { ...request, signal };
+    return this.host.read<T>(sent, Math.max(timeoutMs / 2, READ_MS_MIN));
   }
 
   async read<T>(request: Request): Promise<T> {

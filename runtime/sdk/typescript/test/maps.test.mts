@@ -8,7 +8,7 @@ import { z } from "zod";
 import { Call } from "../dist/call.js";
 import { Row } from "../dist/row.js";
 import { ScriptedNode, add, problem } from "./scripted-node.mts";
-import { Add, COUNT } from "./support.mts";
+import { Add, COUNT, until } from "./support.mts";
 
 const Open = map("open", { value: z.int() });
 const byBytes = (left: string, right: string) =>
@@ -189,6 +189,19 @@ suite("maps", () => {
     ]);
     // Each new state is checked, and a state is loaded for each key and after the skip.
     assert.equal(nDecoded, 4 + 3);
+  });
+
+  test("a handler can still read after its timeout", async (t) => {
+    const node = await scripted(t, { a: 7 });
+    const counter = service("counter", { ...COUNT, timeout: 1 });
+    node.grant(add("a", 1, { state: { version: 1, revision: "r", maps: { open: 1 } } }));
+    node.start(
+      counter.on(Add.withoutReply(), async (_, cx) => {
+        await until(() => node.overdue.length > 0);
+        assert.equal(await cx.map(Open).get("a"), 7);
+      }),
+    );
+    assert.deepEqual(await node.settled(), ["ack"]);
   });
 
   test("a stale revision and a newer entry end the call, although it catches them", async (t) => {

@@ -128,18 +128,23 @@ impl Actor for WorkerActor {
         let State { handler: Some(handler), events, blocking_calls } = state else { return Ok(()) };
         events.begin_batch();
         let cleared = self.parts.slot.clear_on_drop();
+        let service = self.context.group.as_str();
+        let has_transactions = handler.has_transactions();
+        let extending = if has_transactions { None } else { Some(&*blocking_calls) };
         tokio::select! {
             // The handler is polled first, so that an event finished right at its deadline counts.
             biased;
             () = PollTracker::new(handler.run(events), &self.parts.inbox, &self.parts.clock) => return Ok(()),
             () = self.parts.inbox.interruption() => {}
-            timeout = deadline(&self.parts) => {
+            timeout = deadline(&self.parts, service, extending) => {
                 self.parts.inbox.time_out();
-                blocking_calls.drain(self.context.group.as_str()).await;
+                if has_transactions {
+                    blocking_calls.drain(service).await;
+                }
                 return Err(timeout.into());
             }
         }
-        blocking_calls.drain(self.context.group.as_str()).await;
+        blocking_calls.drain(service).await;
         drop(cleared);
         info!(service = %self.context.group, "handler interrupted, because its event is cancelled or given back");
         events.finish_interrupted();
@@ -162,11 +167,17 @@ struct HandlerTimeout {
     allowed: Duration,
 }
 
-/// Returns once the running event has exceeded its timeout.
+/// Returns once the running event has exceeded its timeout, and any extension for the calls in `extending`.
 ///
 /// It needs one timer per batch instead of one per event: it sleeps until the next deadline and
 /// then checks again.
-async fn deadline(parts: &WorkerParts) -> HandlerTimeout {
+async fn deadline(
+    parts: &WorkerParts,
+    service: &str,
+    extending: Option<&BlockingCalls>,
+) -> HandlerTimeout {
+    // The deadline that has had its extension. The next event has a later one.
+    let mut extended = None;
     loop {
         let now = parts.clock.now();
         let (running, has_unstarted) = parts.inbox.with_batches(|batches| {
@@ -176,8 +187,17 @@ async fn deadline(parts: &WorkerParts) -> HandlerTimeout {
             });
             (running, batches.has_unstarted())
         });
-        if let Some((_, allowed)) = running.filter(|(late_at, _)| now >= *late_at) {
-            return HandlerTimeout { allowed };
+        if let Some((late_at, allowed)) = running
+            && now >= late_at
+        {
+            let Some(calls) = extending else { return HandlerTimeout { allowed } };
+            if extended == Some(late_at) {
+                return HandlerTimeout { allowed };
+            }
+            // Boxed, because every batch contains this future.
+            Box::pin(calls.extend_timeout(service, allowed)).await;
+            extended = Some(late_at);
+            continue;
         }
         let late_at = running.map_or(now + RETURN_AFTER, |(late_at, _)| late_at);
         // The next event may have a shorter timeout.

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::{Span, error, warn};
 
-/// How long an abandoned call can hold up its key.
+/// How long a call can hold up its key after a timeout or a cancellation.
 const WAIT_MAX: Duration = Duration::from_secs(10 * 60);
+/// The least time that a caller gets after a late call, which is enough to commit a step.
+pub(crate) const EXTENSION_MIN: Duration = Duration::from_secs(1);
 
 /// The blocking calls of one handler. Each running call holds a receiver of the channel.
 #[derive(Clone, Debug, Default)]
@@ -35,6 +37,26 @@ impl BlockingCalls {
         if !self.0.is_closed() {
             // Boxed, because every handler call contains this future.
             Box::pin(self.0.closed()).await;
+        }
+    }
+
+    /// Postpones a timeout of `allowed` that has just expired, for up to ten minutes.
+    ///
+    /// Dropping the caller would not stop a running call, and would only discard its work. So the timeout starts over
+    /// once the calls have returned. Without a running call, this returns at once.
+    pub async fn extend_timeout(&self, service: &str, allowed: Duration) {
+        if self.0.is_closed() {
+            return;
+        }
+        warn!(service, timeout = ?allowed, "a blocking call exceeds its timeout; the event stays open until it returns");
+        let extended = async {
+            while !self.0.is_closed() {
+                self.0.closed().await;
+                sleep(allowed.max(EXTENSION_MIN)).await;
+            }
+        };
+        if timeout(WAIT_MAX, extended).await.is_err() && !self.0.is_closed() {
+            error!(service, waited = ?WAIT_MAX, "a blocking call is stuck; its attempt fails without it");
         }
     }
 

@@ -36,6 +36,11 @@ pub trait Handler: Send + 'static {
     /// cases the worker then gets a new handler.
     fn run<'a>(&'a mut self, events: &'a mut WorkerEvents) -> BoxFuture<'a, ()>;
 
+    /// Whether each event runs in a database transaction. Its timeout rolls that back, so no blocking call extends it.
+    fn has_transactions(&self) -> bool {
+        false
+    }
+
     /// Runs when the worker is asked to stop, after its last event. It does not run after a crash.
     fn stop(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {})

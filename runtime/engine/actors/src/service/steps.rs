@@ -20,6 +20,7 @@ use tidings_types::step::{Step, StepAction, StepRefused, StepRequest};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
+use crate::delivery::blocking_calls::EXTENSION_MIN;
 use crate::error::{CallError, CommandError};
 use crate::messages::pubsub_client::RETRY_INTERVAL;
 use crate::process::ProcessHandle;
@@ -160,6 +161,10 @@ impl StepLog {
         let allowed = self.parts.policy_of(&running.delivery).timeout;
         let margin = TIMEOUT_MARGIN_MAX.min(allowed / 10);
         let elapsed = self.parts.clock.now().saturating_sub(running.since);
+        if elapsed > allowed {
+            // A blocking call has extended the timeout.
+            return allowed.max(EXTENSION_MIN).saturating_sub(margin);
+        }
         allowed.saturating_sub(elapsed + margin).max(margin)
     }
 

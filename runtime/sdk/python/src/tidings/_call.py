@@ -60,6 +60,8 @@ _QUICK = 0.0005
 _QUICK_WAIT = 0.002
 _FORGOTTEN_TICKET = "the handler took a ticket, but its caller would get no reply"
 
+_WARNED_ATTEMPTS = 20
+
 # These outcomes use an attempt, and those end the event at once.
 _COUNTED = ("retry", "timeout")
 _FINAL = ("dead_letter", "step_failed", "unstorable", "undecodable")
@@ -341,6 +343,9 @@ def failed(
     """Logs a failure, and returns its outcome. Error trackers get only the last failure."""
     is_last = kind in _FINAL or (kind in _COUNTED and delivery.is_last_attempt and is_counted)
     level = logging.ERROR if is_last else logging.INFO if kind == "skip" else logging.WARNING
+    # A day of retries would otherwise log thousands of warnings for each event.
+    if level == logging.WARNING and delivery.attempt > _WARNED_ATTEMPTS:
+        level = logging.DEBUG
     place = f"{delivery.topic}@{delivery.offset}"
     what = "the last failed attempt" if is_last and kind in _COUNTED else kind
     log.log(level, "%s reports %s for %s: %s", scope.service, what, place, reason, exc_info=crash)

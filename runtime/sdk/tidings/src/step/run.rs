@@ -17,7 +17,7 @@ use tidings_types::seam::SplitMix;
 use tidings_types::step::{Step, StepHistory, StepResult, step_key};
 use tidings_types::workflow::Operation;
 use tokio::task::yield_now;
-use tokio::time::timeout;
+use tokio::time::sleep;
 
 use crate::active_steps::ActiveStep;
 use crate::codec::renames::{Rename, rewrite};
@@ -196,8 +196,19 @@ impl<'a> PlannedStep<'a> {
             && matches!(previous.result, StepResult::Running { .. })
         {
             record.history.is_outcome_unknown = true;
-            // A deploy returns its events without using an attempt, so it never counts here.
-            if policy.is_bounded() && previous.attempt != record.attempt {
+            let n_failures = record.history.n_failures.saturating_add(1);
+            // The `Running` record stays, so every attempt stops here until an operator's redrive replaces it.
+            if policy.is_out_of_attempts(&StepHistory { n_failures, ..record.history }) {
+                return Err(Failure::unstorable(format!(
+                    "the step {:?} was interrupted in its last attempt, and may have taken effect; check that, and \
+                     then retry or redrive the event to call it again",
+                    self.name
+                )));
+            }
+            if previous.attempt == record.attempt {
+                // A deploy returns its event under the same number. It uses a call, but not the time of `retry_for`.
+                record.history.n_failures = n_failures;
+            } else if policy.is_bounded() {
                 let decision = self.decide(&mut record.history, CallError::Ordinary);
                 record.history.retry_at_ms = None;
                 if decision == StepDecision::Fail {
@@ -238,8 +249,8 @@ impl<'a> PlannedStep<'a> {
         }
     }
 
-    /// Most steps cost one write. A second is needed to count crashes, to pin the failure that is being compensated,
-    /// and to show that work has begun, in case of a cancellation or of repeated crashes.
+    /// Most steps cost one write. A second is needed to count interrupted calls, to pin the failure that is being
+    /// compensated, and to show that work has begun, in case of a cancellation or of repeated crashes.
     fn must_record_start(&self, earlier: &EarlierSteps) -> bool {
         let must_show_work = self.context.has_cancellable_handler || self.event.attempt() > 1;
         self.options.policy.is_bounded()
@@ -258,13 +269,20 @@ impl<'a> PlannedStep<'a> {
             probe.inject_failure(&self.name, self.now_ms())?;
         }
         let Some(limit) = self.options.timeout else { return call(key).await };
-        let Ok(returned) = timeout(limit, call(key)).await else {
-            // A compensation must not overlap a call that still runs on its thread.
-            self.context.blocking_calls.finished().await;
-            history.is_outcome_unknown = true;
-            return Err(format!("the step {:?} timed out after {limit:?}", self.name).into());
+        let blocking_calls = &self.context.blocking_calls;
+        let timed_out = async {
+            sleep(limit).await;
+            blocking_calls.extend_timeout(self.context.service(), limit).await;
         };
-        returned
+        tokio::select! {
+            biased;
+            returned = call(key) => return returned,
+            () = timed_out => {}
+        }
+        // A compensation must not overlap a call that still runs on its thread.
+        blocking_calls.finished().await;
+        history.is_outcome_unknown = true;
+        Err(format!("the step {:?} timed out after {limit:?}", self.name).into())
     }
 
     /// Records a failed call, as final if the error or the policy says so. `stored` is what the journal holds.

@@ -1,4 +1,4 @@
-//! A retry never overlaps a call in `cx.blocking`.
+//! A call in `cx.blocking` is neither repeated because of a timeout, nor overlapped by a retry.
 
 use std::sync::mpsc;
 
@@ -24,20 +24,32 @@ impl Printer {
         if cx.attempt() > 1 {
             return Ok(());
         }
-        let release = Arc::clone(&self.release);
-        let call = cx.blocking(move || _ = release.lock().expect("nothing panics").recv());
-        if order.id == "dropped" {
-            tokio::time::timeout(10.millis(), call).await?;
-        } else {
-            call.await;
+        let print = || {
+            let release = Arc::clone(&self.release);
+            cx.blocking(move || {
+                _ = release.lock().expect("nothing panics").recv();
+                Handled::Ok(())
+            })
+        };
+        match order.id.as_str() {
+            "dropped" => tokio::time::timeout(10.millis(), print()).await??,
+            "in a step" => cx.step("print", |_| print()).timeout(100.millis()).await?,
+            _ => print().await?,
         }
+        sleep(if order.id == "hanging" { 1.hours() } else { 500.millis() }).await;
+        self.notes.add("mail");
         Ok(())
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_retry_waits_for_a_blocking_call_that_timed_out_or_was_dropped() {
-    for id in ["timed out", "dropped"] {
+async fn a_late_blocking_call_counts_and_a_retry_waits_for_it() {
+    for (id, expected) in [
+        ("late", ["attempt", "mail"]),
+        ("in a step", ["attempt", "mail"]),
+        ("hanging", ["attempt", "attempt"]),
+        ("dropped", ["attempt", "attempt"]),
+    ] {
         let notes = Notes::default();
         let (release, released) = mpsc::channel();
         let released = Arc::new(Mutex::new(released));
@@ -59,6 +71,6 @@ async fn a_retry_waits_for_a_blocking_call_that_timed_out_or_was_dropped() {
 
         drop(release);
         node.wait_until_settled("printer").await;
-        assert_eq!(notes.all().len(), 2, "{id}");
+        assert_eq!(notes.all(), expected, "{id}");
     }
 }

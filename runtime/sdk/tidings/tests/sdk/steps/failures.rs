@@ -117,22 +117,62 @@ async fn a_timeout_leaves_the_outcome_unknown() {
     assert_eq!(settled.world.notes(), ["ship", "ship", "recall and refund"]);
 }
 
-/// The call outlasts the minute that a test node has for its drain.
-#[tokio::test(start_paused = true)]
-async fn a_deploy_does_not_use_a_steps_only_attempt() {
-    let script: Script = |world, _, cx| {
-        Box::pin(async move {
-            let ship = cx.step("ship", |_| work(world, "ship", 90)).attempts(1);
-            refund_if_failed(world, cx, ship.await).await
-        })
-    };
+/// Settles one order whose first call outlasts the minute that a test node has for its drain.
+async fn after_a_deploy(script: Script) -> Settled {
     let world = Arc::default();
     let node = shop(&world, script).start().await;
     node.publish(order("ann", 950)).await;
     until_charged(&world).await;
     let node = shop(&world, script).start_on(node.stop().await).await;
     node.wait_until_settled("shop").await;
-    Settled { node, world }.assert_done(&["ship", "ship"]).await;
+    Settled { node, world }
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_deploy_only_an_operator_repeats_a_steps_only_attempt() {
+    let settled = after_a_deploy(|world, _, cx| {
+        Box::pin(async move {
+            let ship = cx.step("ship", |_| work(world, "ship", 90)).attempts(1);
+            refund_if_failed(world, cx, ship.await).await
+        })
+    })
+    .await;
+    settled.assert_dead("\"ship\" was interrupted in its last attempt", 1).await;
+    assert_eq!(settled.world.notes(), ["ship"]);
+    redrive(&settled).await;
+    settled.assert_done(&["ship", "ship"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deploy_uses_one_of_a_steps_attempts() {
+    let settled = after_a_deploy(|world, _, cx| {
+        Box::pin(async move {
+            let seconds = if world.is_first_run() { 90 } else { 0 };
+            let ship = cx.step("ship", |_| async move {
+                work(world, "ship", seconds).await?;
+                Err(Failure::retryable("503"))
+            });
+            refund_if_failed(world, cx, ship.attempts(2).await).await
+        })
+    })
+    .await;
+    assert_eq!(settled.world.notes(), ["ship", "ship", "recall and refund"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_in_a_steps_last_attempt_triggers_no_compensation() {
+    let settled = Settled::after(|world, _, cx| {
+        Box::pin(async move {
+            let ship = cx.step("ship", |_| async {
+                assert!(!world.is_first_run(), "the crash during the call");
+                work(world, "ship", 0).await
+            });
+            refund_if_failed(world, cx, ship.attempts(1).await).await
+        })
+    })
+    .await;
+    settled.assert_dead("\"ship\" was interrupted in its last attempt", 2).await;
+    assert_eq!(settled.world.notes(), [""; 0]);
 }
 
 const WITH_SIBLING: Script = |world, _, cx| {
