@@ -240,10 +240,6 @@ pub struct RetentionConfig {
     /// Bytes of settled events that the topics without settings of their own share; 0: no limit.
     #[serde(with = "value")]
     pub bytes: u64,
-    /// The idle time of a group. A group no longer holds back an event that has waited for a member for this time,
-    /// unless the group is stateful or paused.
-    #[serde(with = "value")]
-    pub idle_service: Duration,
     /// The age at which events move from the log to the archive, where they are compressed better, and can be
     /// compacted.
     #[serde(with = "value")]
@@ -792,11 +788,9 @@ impl Default for WebhookConfig {
 
 impl Default for RetentionConfig {
     fn default() -> Self {
-        let week = 7 * DAY;
         Self {
-            age: week,
+            age: 7 * DAY,
             bytes: 0,
-            idle_service: week,
             archive_after: Duration::from_secs(3_600),
             wipe_within: WIPE_WITHIN,
             step_history: STEP_HISTORY,
@@ -830,6 +824,20 @@ pub struct Secret(String);
 impl Secret {
     pub fn new(value: impl Into<String>) -> Self {
         Self(value.into())
+    }
+
+    /// Reads a file with one secret, without its byte order mark and line break. The error quotes none of it.
+    #[doc(hidden)]
+    pub fn read(file: &std::path::Path) -> Result<Self, String> {
+        let text = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
+        let line = text.trim_start_matches(['\u{feff}', '\r', '\n']).trim_end();
+        if line.is_empty() {
+            return Err("it is empty, but must contain a secret".to_owned());
+        }
+        if line.contains('\n') {
+            return Err("it must contain only one line, with the secret".to_owned());
+        }
+        Ok(Self::new(line))
     }
 
     /// The secret itself. Do not print it.

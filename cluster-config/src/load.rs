@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::config::{Config, Secret, http_port};
 use crate::error::{ConfigError, ConfigProblem};
 use crate::file::entries_of;
-use crate::key::{default_of, is_secret, is_setting, variable};
+use crate::key::{default_of, is_credential, is_secret, is_setting, variable};
 use crate::nodes::split_address;
 use crate::origin::Origin;
 use crate::source::{FILE_VARIABLE, Setting, from_file, from_text, from_variables};
@@ -124,6 +124,7 @@ pub fn load_from(
     settings.extend(from_variables(variables)?);
     settings.extend(options.flags.iter().cloned());
     settings.retain(|it| !(options.is_never_instance && INSTANCE_KEYS.contains(&it.key.as_str())));
+    settings.iter().try_for_each(check_not_empty)?;
     let mut loaded = merge(settings)?;
     resolve(&mut loaded);
 
@@ -146,7 +147,7 @@ pub fn load_from(
 }
 
 /// The token in the environment variable of `http.token`, whatever the other settings are. `None` if the variable is
-/// missing or empty.
+/// missing.
 ///
 /// # Errors
 /// If its value is not a valid token.
@@ -154,8 +155,7 @@ pub fn token_from_variable() -> Result<Option<Secret>, ConfigError> {
     let name = variable("http.token");
     let Some(value) = std::env::var_os(&name) else { return Ok(None) };
     let loaded = load_from(&Options::default().for_client(), &[(name.into(), value)])?;
-    let token = loaded.config.http.token;
-    Ok((!token.is_empty()).then_some(token))
+    Ok(Some(loaded.config.http.token))
 }
 
 /// Loads some tables of a file that also has other content, such as a project file. Returns their settings, and the
@@ -172,9 +172,22 @@ pub fn load_tables(
     for path in settings.iter_mut().filter(|it| it.key.ends_with("_file") && !it.text.is_empty()) {
         path.text = file.with_file_name(&path.text).display().to_string();
     }
+    // A file may write an unset secret as "", but a variable may not.
+    settings.retain(|setting| !(is_credential(&setting.key) && setting.text.is_empty()));
     let variables = settings.iter().map(|it| (variable(&it.key), it.text.clone())).collect();
     let loaded = load_from(&Options { flags: settings, ..Options::default() }, &[])?;
     Ok((loaded.config, variables))
+}
+
+/// Rejects an empty secret, which is what a shell leaves of a missing one. Only in a file does `""` mean "not set",
+/// because `reference.toml` and the files of `tidings up` list every setting.
+fn check_not_empty(Setting { key, text, origin }: &Setting) -> Result<(), ConfigProblem> {
+    let is_unset = text.is_empty() && matches!(origin, Origin::File { .. });
+    if is_unset || !is_credential(key) || !text.trim().is_empty() {
+        return Ok(());
+    }
+    let reason = "is empty; give it a value, or remove it if you need none".to_owned();
+    Err(ConfigProblem::BadValue { origin: origin.clone(), key: key.clone(), reason })
 }
 
 /// Merges the settings into one configuration. A later setting of a key replaces an earlier one.
@@ -249,6 +262,14 @@ mod tests {
         );
     }
 
+    #[test]
+    fn a_removed_setting_does_not_stop_a_node() {
+        let (_dir, options) = with_file("[retention]\nidle_service = \"7d\"\nbytes = 0\n");
+        let exported = variables(&[("TIDINGS_RETENTION__IDLE_SERVICE", "1d")]);
+        let loaded = load_from(&options, &exported).unwrap();
+        assert_eq!(loaded.config.retention, Config::default().retention);
+    }
+
     /// Later sources override earlier ones, key by key, and the origin is remembered.
     #[test]
     fn flags_win_over_variables_over_file_over_defaults() {
@@ -274,6 +295,47 @@ mod tests {
             rows.iter().find(|row| row.key == "node.id").unwrap();
         assert_eq!([key, value, default, &origin.to_string()], ["node.id", "7", "1", set[1].0]);
         assert_eq!(rows.len(), 59);
+    }
+
+    /// An empty variable must not replace the file's token, which would turn authentication off.
+    #[test]
+    fn an_empty_secret_is_not_the_same_as_none() {
+        let (_dir, options) = with_file("[http]\ntoken = \"0123456789abcdef\"\n");
+        for name in [
+            "TIDINGS_HTTP__TOKEN",
+            "TIDINGS_CLIENT__TOKEN",
+            "TIDINGS_CREDENTIAL",
+            "TIDINGS_CREDENTIAL_FILE",
+            "TIDINGS_CELL__PASSWORD",
+            "TIDINGS_BROKER__CREDENTIALS_FILE",
+            "TIDINGS_BRIDGE__A__REGISTRY__TOKEN",
+        ] {
+            for value in ["", " \n"] {
+                let text = complaint(&options, &[(name, value)]);
+                assert!(text.contains(name) && text.contains("is empty"), "{text}");
+            }
+        }
+        let (_dir, written_by_up) = with_file("credential = \"\"\n[http]\ntoken = \"\"\n");
+        assert!(load_from(&written_by_up, &[]).is_ok());
+    }
+
+    #[test]
+    fn a_secret_file_has_one_line_which_no_error_quotes() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("token");
+        let read = |text: &str| {
+            fs::write(&file, text).unwrap();
+            Secret::read(&file).map(|secret| secret.expose().to_owned())
+        };
+        assert_eq!(read("\u{feff}sesame\r\n").unwrap(), "sesame");
+        assert_eq!(read("\u{feff}\n").unwrap_err(), "it is empty, but must contain a secret");
+        assert_eq!(
+            read("sesame\nopen").unwrap_err(),
+            "it must contain only one line, with the secret"
+        );
+        let text =
+            complaint(&Options::default(), &[("TIDINGS_CREDENTIAL_FILE", "tidings:a:sesame")]);
+        assert!(text.contains("is a secret, not a path") && !text.contains("sesame"), "{text}");
     }
 
     /// Tokens must not reach a terminal: nothing that is printed contains one.
@@ -653,7 +715,8 @@ mod tests {
             ("WEBHOOK__MY_CRM__TOPICS", "", "needs a topic"),
             ("WEBHOOK__MY_CRM__TOPIC", "a", "did you mean TIDINGS_WEBHOOK__MY_CRM__TOPICS?"),
             ("WEBHOOK__MY_CRM__TYPES", "order.*", "is not an event type"),
-            ("WEBHOOK__MY_CRM__SECRET", "", "set either secret or secret_file"),
+            ("WEBHOOK__MY_CRM__SECRET", "", "secret: is empty"),
+            ("WEBHOOK__MY_CRM__SECRET_FILE", "a", "set either secret or secret_file"),
             ("WEBHOOK__MY_CRM__CONCURRENCY", "0", "0 is not within 1 to 256"),
         ] {
             let text = complaint(&options, &[(&format!("TIDINGS_{name}"), value)]);

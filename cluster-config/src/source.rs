@@ -17,6 +17,11 @@ use crate::origin::Origin;
 pub(crate) const FILE_VARIABLE: &str = "TIDINGS_CONFIG";
 /// Environment variable with which the test kits find the binary.
 pub(crate) const BINARY_VARIABLE: &str = "TIDINGS_BIN";
+/// A setting of an earlier release, which is ignored. Its `tidings up` wrote it into every `node.toml`, and old and new
+/// nodes may share their settings during an upgrade.
+const REMOVED_KEY: &str = "retention.idle_service";
+/// Spelled out, because `key::variable` panics for a key that is no setting.
+const REMOVED_VARIABLE: &str = "TIDINGS_RETENTION__IDLE_SERVICE";
 
 /// The text that a source gives for a key.
 #[derive(Clone, Debug)]
@@ -81,6 +86,7 @@ fn from_table(
                 Ok(text) => settings.push(Setting { key, text, origin }),
                 Err(reason) => return Err(ConfigProblem::BadValue { origin, key, reason }),
             },
+            _ if key == REMOVED_KEY => {}
             _ => return Err(unknown_key(origin, &key, nearest_key(&key))),
         }
     }
@@ -141,5 +147,6 @@ fn unknown_key(origin: Origin, name: &str, nearest: String) -> ConfigProblem {
 fn is_ours(name: &str, is_kubernetes: bool) -> bool {
     let Some(rest) = name.strip_prefix(VARIABLE_PREFIX) else { return false };
     let is_about_service = rest.starts_with("PORT") || rest.starts_with("SERVICE_");
-    name != FILE_VARIABLE && name != BINARY_VARIABLE && !(is_kubernetes && is_about_service)
+    let is_ignored = [FILE_VARIABLE, BINARY_VARIABLE, REMOVED_VARIABLE].contains(&name);
+    !(is_ignored || (is_kubernetes && is_about_service))
 }

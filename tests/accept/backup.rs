@@ -185,7 +185,7 @@ fn a_backup_under_load_brings_back_a_destroyed_cluster() {
     for words in ["backup check backups", "backup restore backups --data other"] {
         assert_contains(&failure(words), file.file_name().unwrap().to_str().unwrap());
     }
-    assert_eq!(files(&system.cluster.folder.join("other")).len(), 1, "only its lock is left");
+    assert_eq!(files(&system.cluster.folder.join("other")).len(), 2, "LOCK and .gitignore");
 }
 
 /// The first backup is restored. The second backup knows an erasure and a revocation, and an export knows the rest.
@@ -207,7 +207,7 @@ fn a_restore_keeps_later_erasures_and_revocations_in_force() {
         .map(|name| secret_of(&format!("create {name} --role admin")));
     secret_of("create prolonged --role admin --expires-in 1d");
     old.command("backup").arg(&backups).text();
-    old.run("erase --key ann");
+    old.run("erase --topic * --key ann");
     old.run("credential revoke revoked");
     let second = old.command("-o json backup").arg(&backups).json();
     old.run("erase --key bob --topic t");

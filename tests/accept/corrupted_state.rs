@@ -29,7 +29,7 @@ fn stopped_cluster() -> (Cluster, Vec<Value>) {
     });
     cluster.publish_all("t", scheduled).unwrap();
     // The wipe of an erasure leaves one checkpoint, and a store without free pages.
-    cluster.run("erase --key nobody --wait");
+    cluster.run("erase --topic * --key nobody --wait");
     cluster.publish_all("t", (N_EVENTS..2 * N_EVENTS).map(event)).unwrap();
     let scheduled = eventually(PATIENCE, || cluster.try_list(LIST));
     assert_eq!(scheduled.len(), N_EVENTS);

@@ -23,7 +23,7 @@ fn stopped_cluster() -> Cluster {
         cluster.publish_all(topic, (0..N_EVENTS).map(event)).unwrap();
     }
     // The wipe of an erasure moves all events to the archive.
-    cluster.run("erase --key nobody --wait");
+    cluster.run("erase --topic * --key nobody --wait");
     cluster.run("down");
     cluster
 }

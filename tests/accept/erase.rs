@@ -17,7 +17,7 @@ use crate::harness::{
 const PATIENCE: Duration = secs(120);
 /// All keys, ids, headers and payloads of the erased customers have it.
 const MARKER: &str = "Zq7Marker";
-const ERASE: &str = "erase --key Zq7Marker-1 --key Zq7Marker-2";
+const ERASE: &str = "erase --topic * --key Zq7Marker-1 --key Zq7Marker-2";
 const REQUEST: &str = r#"publish customers {"customer":"Zq7Marker-2","address":"Zq7Marker-Road","ending":"done"}
     --type customer.moved.v1 --key Zq7Marker-2 --reply-from customers"#;
 /// The commands that show data of customers.
@@ -95,7 +95,7 @@ impl Shop {
         // Schedules are in memory, and so in each checkpoint.
         self.run("schedule set due @yearly --topic parcels --type due.v1 --key Zq7Marker-1");
         // A wipe moves the events to the archive, and writes a checkpoint and the store.
-        self.run("erase --key nobody --wait");
+        self.run("erase --topic * --key nobody --wait");
         self.fill(n_others);
         self.publish([marked(1), marked(1)], "fail");
         self.cluster.wait_for_text("service show customers", "cannot reach");
@@ -224,13 +224,16 @@ mod slow {
         shop.cluster
             .folder
             .write("keys", (0..1_100).map(|it| marked(it) + "\n").collect::<String>());
-        assert_eq!(shop.run("erase --keys-from keys --discard-unhandled")[0]["keys"], 1_100);
+        assert_eq!(
+            shop.run("erase --topic * --keys-from keys --discard-unhandled")[0]["keys"],
+            1_100
+        );
         shop.publish(["latecomer".to_owned()], "done");
         wait_until(PATIENCE, || {
             places(&shop.cluster.file("n1", "data"), "latecomer").contains("store raw")
         });
         assert!(shop.places("n1").contains("store lz4"));
-        shop.run("erase --keys-from keys --wait");
+        shop.run("erase --topic * --keys-from keys --wait");
         assert_eq!(shop.places("n1"), BTreeSet::new());
     }
 

@@ -304,7 +304,7 @@ mod slow {
 
         #[test]
         #[ignore = "slow"]
-        fn retention_waits_for_a_slow_group_but_not_for_a_group_that_no_node_runs() {
+        fn retention_waits_for_a_slow_group_and_for_a_stopped_one_until_it_is_removed() {
             // The current segment, and two prepared segments.
             const NEWEST_SEGMENTS_BYTES: u64 = 3 * (128 << 20);
             let (published_bytes, limit_bytes) =
@@ -312,7 +312,7 @@ mod slow {
             let mut node = Node::new();
             let [first, second] = ["archive-and-former", "archive"].map(|name| {
                 let mut command = services(&node, name);
-                command.arg(limit_bytes.to_string()).env("TIDINGS_RETENTION__IDLE_SERVICE", "2s");
+                command.arg(limit_bytes.to_string());
                 command
             });
             node.start(first);
@@ -331,14 +331,13 @@ mod slow {
             }
             println!("{} MiB on disk while the group is behind", disk_bytes(&node.data) >> 20);
             let is_small = || disk_bytes(&node.data) <= limit_bytes * 3 / 2 + NEWEST_SEGMENTS_BYTES;
-            wait_until(secs(300), || {
-                is_small() && handled(&node.folder).len() as u64 == n_requests * 60
-            });
+            wait_until(secs(300), || handled(&node.folder).len() as u64 == n_requests * 60);
+            let removal = "tidings service rm former --dry-run";
+            wait_until(secs(60), || node.status().to_string().contains(removal));
+            assert_eq!(node.run("topic show scans")["start"], 0);
 
-            let metrics = node.text("/metrics");
-            let lost = metrics.lines().filter(|line| line.starts_with("tidings_lost_events_total"));
-            let lost: Vec<_> = lost.filter(|line| !line.ends_with(" 0")).collect();
-            assert!(matches!(*lost, [line] if line.contains("former")), "{lost:?}");
+            node.run("service rm former");
+            wait_until(secs(300), is_small);
         }
     }
 }

@@ -149,7 +149,7 @@ fn a_large_state_is_the_only_new_problem(node: &Node) {
 
 fn an_erasure_counts_asks_and_entries(node: &Node) {
     let report = |flags| {
-        let printed = node.printed(&format!("erase --key rome --key oslo {flags}"));
+        let printed = node.printed(&format!("erase --topic * --key rome --key oslo {flags}"));
         printed.split_whitespace().collect::<Vec<_>>().join(" ")
     };
     assert_contains(&report("--dry-run"), "asks - trips 2");

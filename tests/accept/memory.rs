@@ -52,7 +52,7 @@ fn the_store_shrinks_after_a_service_is_removed() {
     }
     wait_until(secs(120), || node.json("/v1/services/attic")["lag"] == 0);
     // A wipe flushes the store.
-    node.run("erase --key nobody --wait --yes");
+    node.run("erase --topic * --key nobody --wait --yes");
     assert!(file_bytes() > 16 << 20, "{}", file_bytes());
 
     node.stop();

@@ -126,7 +126,7 @@ fn backups_are_incremental_and_a_restore_keeps_later_erasures_and_revocations() 
     assert_contains(&bucket.with_key(tidings("backup check")).text(), "intact");
     assert_eq!(bucket.list("locks"), [""; 0]);
 
-    old.run("erase --key ann");
+    old.run("erase --topic * --key ann");
     old.run("credential revoke mallory");
     assert_contains(&bucket.connect(old.command("backup export")).error(), "are encrypted");
     bucket.with_key(old.command("backup export")).text();

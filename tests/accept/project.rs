@@ -349,10 +349,7 @@ mod slow {
         wait_until_shown(&cluster, "users.2", &first);
         sign_up(&cluster, "users.2");
         wait_until_counted(&cluster, 2);
-        assert_contains(
-            &failure(&cluster, "scale users=3"),
-            "a new read model would be incomplete",
-        );
+        assert_contains(&failure(&cluster, "scale users=3"), "read model would be incomplete");
     }
 
     /// Each mistake gets an error with its remedy, and the next `up` follows the corrected file.

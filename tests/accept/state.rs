@@ -222,6 +222,7 @@ fn seeks_need_a_decision(cluster: &Cluster) {
     assert_prints(cluster, "state get carts u1", r#"{"items":1}"#);
     cluster.printed("topic set items --age 1s");
     cluster.wait_for_text(&format!("{reset} --dry-run"), "erasure removed 11 events");
+    assert_refused(cluster, reset, "--accept-gap");
 }
 
 fn removal_needs_a_decision(cluster: &Cluster) {
@@ -231,7 +232,6 @@ fn removal_needs_a_decision(cluster: &Cluster) {
     revive.env(IS_RETIRED, "1").text();
     cluster.wait_for_text("service rm carts", "keeps state per key (keys: 10,");
     add(cluster, &["."]);
-    assert!(!cluster.printed(SHOW).contains("retention can delete"));
     assert_refused(cluster, "service forget carts --type tidings.expiry.v1", "deletes the expired");
     assert_prints(
         cluster,

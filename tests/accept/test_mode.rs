@@ -138,7 +138,7 @@ fn skipping_months_raises_no_problem() {
         node.publish("a");
         node.publish("b");
         node.advance(0);
-        node.cli().printed("erase --key b");
+        node.cli().printed("erase --topic * --key b");
         for _ in 0..12 {
             node.advance(10 * DAY_MS);
             assert_eq!(node.cli().status()["problems"], json!([]));

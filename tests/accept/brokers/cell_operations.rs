@@ -96,7 +96,7 @@ fn no_cell_waits_for_a_retired_cell() {
     assert_has(&one, &keys().collect::<Vec<_>>(), 0..2);
     two.kill();
     assert_eq!(listed(&one), json!([1]));
-    one.run("erase --key k0");
+    one.run("erase --topic * --key k0");
     one.run("cell retire 2");
 
     let mut three = broker.start_cell("3/1");

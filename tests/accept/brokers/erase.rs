@@ -26,7 +26,7 @@ fn an_erasure_covers_all_cells_and_says_until_when_the_packs_remain() {
     assert_has(&two, keys, [7]);
     one.wait_until_settled();
 
-    let erase = format!("erase --key {}", keys[0]);
+    let erase = format!("erase --topic * --key {}", keys[0]);
     one.run(&format!("{erase} --this-cell"));
     assert_eq!(stored(&one), json!([keys[1]]));
     assert_has(&two, keys, [7]);
@@ -61,7 +61,7 @@ fn bridges_and_topics_at_the_broker_are_named_for_the_selected_topics() {
     assert_eq!(named("--topic copied"), json!({ "source": true, "target": false }));
     let stored = json!({ "orders": true, "orders-payment-dead": false });
     becomes(PATIENCE, stored, || named("--service payment --dry-run"));
-    assert_eq!(named("").as_object().unwrap().len(), 4);
+    assert_eq!(named("--topic *").as_object().unwrap().len(), 4);
     let local = node.command("erase --key ann --topic local").exits_with(0);
     assert!(!local.stderr.contains("broker"), "{local:?}");
 }

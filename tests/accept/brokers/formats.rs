@@ -59,12 +59,12 @@ fn envelopes_at_nats_are_unwrapped() {
     let unknown_keys =
         |flags: &str| shop.node.run(&format!("erase {flags}"))["unknown_keys"].take();
     let remaining = json!([{"topic": "bridge.in.refused", "count": 1, "first_offset": 0}]);
-    assert_eq!(unknown_keys("--key 8 --dry-run"), remaining);
+    assert_eq!(unknown_keys("--key 8 --dry-run --topic *"), remaining);
     assert_eq!(unknown_keys("--key 8 --dry-run --topic sent"), json!([]));
     let key = report["key"].as_str().unwrap();
     assert_eq!(unknown_keys(&format!("--key {key} --topic bridge.in.refused")), json!([]));
     assert!(shop.node.events("bridge.in.refused").is_empty());
-    assert_eq!(unknown_keys("--key 8 --dry-run"), json!([]));
+    assert_eq!(unknown_keys("--key 8 --dry-run --topic *"), json!([]));
 }
 
 #[test]

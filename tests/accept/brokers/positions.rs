@@ -158,7 +158,7 @@ fn a_restored_cluster_does_not_read_the_messages_of_an_erased_key_again() {
     reader.put(5..10);
     reader.assert_read(0..10);
     let key = reader.node.events("marks")[0]["key"].take();
-    reader.node.command("erase --key").arg(key.as_str().unwrap()).text();
+    reader.node.command("erase --topic * --key").arg(key.as_str().unwrap()).text();
     reader.put(10..12);
     reader.assert_read(10..12);
     reader.node.command("backup export").arg(reader.node.folder.join("backups")).text();

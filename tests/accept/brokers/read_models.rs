@@ -302,7 +302,7 @@ fn a_read_model_starts_again_without_erased_keys_and_without_the_cell_that_owns_
         assert_lists(cell, keys(), 0..5);
     }
     let erased = broker.keys_of(2).remove(0);
-    two.run(&format!("erase --key {erased} --discard-unhandled"));
+    two.run(&format!("erase --topic * --key {erased} --discard-unhandled"));
     two.kill();
     start_with_list(&broker, &mut one, "1/2");
     assert_lists(&one, keys().filter(|key| *key != erased), 0..5);

@@ -133,7 +133,7 @@ fn the_events_of_moved_and_of_erased_keys_are_not_reported_as_missing() {
     }
     becomes(PATIENCE, json!([7, 7]), || two.state_of("marks", "payee"));
     one.run("cell move --to 2 --partitions 1,3,5");
-    one.run(&format!("erase --key {erased}"));
+    one.run(&format!("erase --topic * --key {erased}"));
     one.command("backup export").arg(one.folder.join("backups")).text();
 
     one.restore_backup();

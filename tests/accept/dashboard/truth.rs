@@ -234,7 +234,7 @@ fn a_restore_and_the_missing_events_of_a_group_are_shown() {
     for key in ["ann", "bob", "ann"] {
         publish(&old, "orders", "a.v1", key, "{}");
     }
-    old.run("erase --key ann");
+    old.run("erase --topic * --key ann");
     let lease = json!({"topics": ["orders"], "wait_ms": 30_000});
     old.post("/v1/services/audit/lease", "application/json", lease.to_string()).unwrap();
     becomes(secs(30), json!(2), || {

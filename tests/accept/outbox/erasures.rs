@@ -18,7 +18,7 @@ fn a_row_that_waits_for_the_rate_during_an_erasure_is_not_published() {
     shop.sql(&(insert(0).replace("'k'", "'ada'") + &insert(501)));
     wait_until(PATIENCE, || shop.node.status()["problems"].to_string().contains("quota_exceeded"));
 
-    shop.node.run("erase --key ada");
+    shop.node.run("erase --topic * --key ada");
     shop.wait_for_rows("select key from tidings.outbox_log where key = 'ada'", &[]);
     shop.node.run("credential limit team --publish-rate unlimited");
     shop.assert_published(1..=501);

@@ -43,7 +43,7 @@ fn the_rows_of_a_full_topic_wait_in_order_and_hold_up_no_other_topic() {
         "insert into tidings.outbox (topic, type, key, data) values ('clicks', 'a.v1', 'ada', '0')",
     );
     shop.wait_for_rows("select key from tidings.outbox_log where key = 'ada'", &["ada"]);
-    shop.node.run("erase --key ada --yes");
+    shop.node.run("erase --topic * --key ada --yes");
     shop.wait_for_rows("select key from tidings.outbox_log where key = 'ada'", &[]);
 
     disk.free();

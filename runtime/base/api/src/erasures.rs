@@ -6,7 +6,7 @@ use tidings_types::data_kind::DataKind;
 use crate::fields::null_as_default;
 use crate::open_enum::open_enum;
 
-/// The keys to erase, and where. Without topics and services, they are erased everywhere.
+/// The keys to erase, and where. At least one of `topics` and `services` is required.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -14,7 +14,8 @@ pub struct EraseRequest {
     /// The keys to erase, 1 to 1,000.
     pub keys: Vec<String>,
     /// The topics whose events, scheduled events, dead letters and replies are erased: names, or patterns such as
-    /// `orders.*`. The default is the topics that the services read. An empty list is rejected.
+    /// `orders.*`. With `*` and no `services`, the keys are erased everywhere. The default is the topics that the
+    /// services read. An empty list is rejected.
     pub topics: Option<Vec<String>>,
     /// The services whose state and timers are erased: names or patterns. The default is the services that read the
     /// topics. An empty list is rejected.

@@ -23,7 +23,8 @@ pub struct PlanRequest {
     /// Event types that the service deliberately acknowledges without a handler.
     #[serde(default, deserialize_with = "null_as_default")]
     pub ignore: BTreeSet<String>,
-    /// Where a new service starts. The default is `earliest`.
+    /// Where a new service starts. Without it, the service starts at the earliest retained event, but a stateful or
+    /// broadcast service is rejected if retention has deleted earlier events.
     pub from: Option<StartPosition>,
     /// Whether each client gets its own copy of the service, and so receives every event. Requires `client`.
     #[serde(default, deserialize_with = "null_as_default")]
@@ -58,8 +59,8 @@ pub struct HandlerRequest {
     pub retry: Option<RetryPolicyRequest>,
     /// How long after its first failure an event may be kept waiting with `delay_ms`.
     pub wait_limit_ms: Option<u64>,
-    /// What to do after the last attempt. The default is `dead_letter`, but `pause_key` for a stateful service's
-    /// timers, answers, and events that have started a step.
+    /// What to do after the last attempt. The default is `pause_key` in a stateful service, and otherwise
+    /// `dead_letter`.
     pub on_max_attempts: Option<LastResort>,
     /// Whether an event is delivered one last time, with `given_up`, before it becomes a dead letter.
     #[serde(default, deserialize_with = "null_as_default")]
@@ -128,8 +129,8 @@ pub struct HandlerScheduleRequest {
 pub struct RetryPolicyRequest {
     pub first_ms: Option<u64>,
     pub last_ms: Option<u64>,
-    /// The maximum number of attempts, including the first. The default is 20, or a day of retries for timers, answers,
-    /// and events that have started a step.
+    /// The maximum number of attempts, including the first. By default, an event is retried for a day, or until it has
+    /// timed out 20 times in a row. A broadcast service's default is 20 attempts.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
     pub attempts: Option<NonZeroU32>,
 }

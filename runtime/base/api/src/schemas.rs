@@ -97,7 +97,7 @@ pub struct RegistrationInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RemoveSchemasQuery {
-    /// Only the schemas of this owner.
+    /// The owner whose schemas are removed, or `*` for all owners. Required if the type has several.
     pub owner: Option<String>,
     /// Each owner keeps its newest version.
     #[serde(default)]

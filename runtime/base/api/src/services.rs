@@ -321,7 +321,8 @@ pub struct SeekRequest {
     pub dry_run: bool,
 }
 
-/// The target of a seek: an offset, `start`, `end`, a time or an age.
+/// The target of a seek: an offset, `start`, `end`, a time or an age. `missed` delivers only the events that the service
+/// passed over before it had their handler, and applies only to the cell that receives the request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(untagged)]
@@ -346,7 +347,7 @@ pub struct ServiceLimits {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ForgetRequest {
-    /// The topic name or pattern, as the service shows it. If omitted, the type is forgotten for all topics.
+    /// The topic name or pattern, as the service shows it. Required if the service has the type in several topics.
     pub topic: Option<String>,
     /// The event type, or `*` for a catch-all.
     #[serde(rename = "type")]

@@ -167,6 +167,9 @@ pub struct ResetInfo {
     pub topics: Vec<ResetTopicInfo>,
     /// Fired timers that retention has deleted. If an event sets such a timer again, it fires and emits again.
     pub missing_timers: u64,
+    /// Whether the rebuilt state may lack events, so that the reset requires `accept_gap`.
+    #[serde(default)]
+    pub has_gap: bool,
     /// Whether this was a dry run, which changed nothing.
     pub dry_run: bool,
     /// The one cell that was reset. Absent if the cluster is not a cell.
@@ -272,6 +275,9 @@ pub struct ResetRequest {
     /// Lets previously handled events emit again, and their timers fire again.
     #[serde(default, deserialize_with = "null_as_default")]
     pub emit_again: bool,
+    /// Rebuilds the state even though its topics have lost events. Otherwise such a reset is rejected.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
+    pub accept_gap: bool,
     /// Validates the request without changing anything.
     #[serde(default, deserialize_with = "null_as_default")]
     pub dry_run: bool,

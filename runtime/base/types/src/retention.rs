@@ -5,10 +5,13 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::id::TopicId;
+use crate::name::TopicName;
 use crate::offset::Offset;
 
 /// An age that no event reaches.
 pub const FOREVER: Duration = Duration::MAX;
+/// How long an event waits for a copy of a broadcast service that is not running. The copy then counts as abandoned.
+pub const ABANDONED_COPY_WAIT: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// How long a loss of unhandled events is a problem.
 pub const LOSS_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
@@ -21,7 +24,8 @@ pub struct Retention {
     /// Bytes of settled events that the topics without settings share. The largest topic loses its oldest
     /// events first. 0: no limit.
     pub bytes: u64,
-    /// How long an event may wait for a member before its group no longer holds it back.
+    /// How long an event waits for a stateless group without members, at cluster version 1. Nodes propose [`FOREVER`],
+    /// so only the entries of tidings 0.1 have another value.
     pub idle_service: Duration,
     /// The age at which events move from the log to the archive, which compresses them better.
     pub archive_after: Duration,
@@ -49,6 +53,16 @@ pub struct TopicRetention {
 }
 
 impl TopicRetention {
+    /// The settings that apply to the topic with this name. A bridge's report may be the only copy of a rejected
+    /// message, so it waits for an operator by default.
+    #[must_use]
+    pub fn for_topic(self, name: &TopicName) -> Self {
+        if name.refusing_bridge().is_some() {
+            return Self { age: self.age.or(Some(FOREVER)), ..self };
+        }
+        self
+    }
+
     /// Whether [`Retention::bytes`] applies to the topic.
     pub const fn quotas_bytes(&self) -> bool {
         self.age.is_none() && self.bytes.is_none() && !self.compacts

@@ -24,7 +24,7 @@ use std::{fmt, io};
 
 use thiserror::Error;
 use tidings_types::id::{InstanceNonce, ProcessId};
-use tidings_types::layout::command::{Command, GroupStart};
+use tidings_types::layout::command::Command;
 use tidings_types::limits::{DRAIN_TIMEOUT, MEMBER_TIMEOUT};
 use tidings_types::name::GroupOwner;
 use tidings_types::seam::Clock;
@@ -137,15 +137,9 @@ pub async fn start_on(
     runtimes: Runtimes,
     dialer: impl Dialer,
 ) -> Result<RunningInstance, StartError> {
-    let InstanceOptions { connect, secret, data, program, mut services, drain_timeout } = options;
+    let InstanceOptions { connect, secret, data, program, services, drain_timeout } = options;
     // No owner has a longer name.
     check_services(&services, GroupOwner::Directory(0))?;
-    for service in
-        services.iter_mut().filter(|it| it.is_broadcast && it.start == GroupStart::Earliest)
-    {
-        // A node has seen the whole log before a purge, but a new instance has not.
-        service.start = GroupStart::Beginning;
-    }
 
     let started = clock.now();
     let data = data.open()?;

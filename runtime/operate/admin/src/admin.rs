@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tidings_api::time_text;
@@ -39,8 +38,6 @@ pub struct Admin {
     pub(crate) recorder: Arc<Recorder>,
     /// Whether `tidings up` has started this node, and so its whole cluster.
     pub(crate) is_launched: bool,
-    /// For how long retention keeps an event that waits for a consumer.
-    pub(crate) idle_service_retention: Duration,
     pub(crate) peer_views: Mutex<BTreeMap<NodeId, PeerView>>,
     pub(crate) history: Mutex<History>,
     pub(crate) problem_log: Mutex<ProblemLog>,
@@ -73,7 +70,6 @@ impl Admin {
             reports: node.reports(),
             control: node.control(),
             is_launched: is_launched(&data_dir),
-            idle_service_retention: node.reports().retention().idle_service,
             peer_views: Mutex::default(),
             history: Mutex::default(),
             problem_log: Mutex::default(),

@@ -88,9 +88,7 @@ pub enum EraseError {
     KeyCount { n_keys: usize },
     #[error("a key must be 1 to {KEY_BYTES_MAX} bytes, not {n_bytes}")]
     BadKey { n_bytes: usize },
-    #[error(
-        "the list `{field}` is empty; specify at least one name, or omit the field to use its default"
-    )]
+    #[error("the list `{field}` is empty; specify at least one name")]
     EmptyList { field: String },
     /// `places` says which groups have how many such events.
     #[error("events for these keys are not handled yet: {places}")]
@@ -105,15 +103,23 @@ pub enum EraseError {
     /// A topic or a group does not exist, or the search has failed.
     #[error(transparent)]
     Find(#[from] FindError),
+    /// The request names neither topics nor services. The fields list the candidates.
+    #[error(
+        "nothing was erased, because the same key can belong to someone else in another topic; say where to erase \
+         with --topic ({topics}) or --service ({services}), over HTTP `topics` or `services`; --topic '*' erases \
+         everywhere, and with --dry-run shows where the keys occur"
+    )]
+    NoScope { topics: String, services: String },
 }
 
 impl EraseError {
     /// Whether and how the caller may retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
-            Self::KeyCount { .. } | Self::BadKey { .. } | Self::EmptyList { .. } => {
-                RetryClass::Never
-            }
+            Self::KeyCount { .. }
+            | Self::BadKey { .. }
+            | Self::EmptyList { .. }
+            | Self::NoScope { .. } => RetryClass::Never,
             Self::Unhandled { .. } | Self::Busy { .. } | Self::Cells { .. } => {
                 RetryClass::SameRequest
             }
@@ -335,6 +341,12 @@ pub enum SeekError {
     /// The group or topic does not exist, or a command failed.
     #[error(transparent)]
     Find(#[from] FindError),
+    /// A reset would rebuild the state from a part of its events. `gaps` names the topics.
+    #[error(
+        "service {group} was not reset, because its rebuilt state would be incomplete: {gaps}; allow that with \
+         --accept-gap, or repair individual keys: `tidings state set --help`"
+    )]
+    Gap { group: String, gaps: String },
 }
 
 impl SeekError {
@@ -349,6 +361,7 @@ impl SeekError {
             | Self::Asks { .. }
             | Self::HandledEventsForgotten { .. }
             | Self::MovedTimers { .. }
+            | Self::Gap { .. }
             | Self::UnfinishedCompensation { .. }
             | Self::CancellationsForgotten { .. }
             | Self::TimerTopic { .. }

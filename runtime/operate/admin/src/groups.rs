@@ -38,6 +38,7 @@ use crate::view::backlog::runnable;
 
 mod forget;
 mod long_jobs;
+mod missed;
 pub(crate) mod retrying;
 pub(crate) mod seek;
 
@@ -281,7 +282,6 @@ impl Groups<'_> {
                 // A node without a leader may have missed the erasure of that event.
                 last_error: last_error.filter(|_| view.leader().is_some()),
                 pattern_scope,
-                reason: info.reason.or_else(|| self.retention_warning(group, oldest)),
                 oldest_unsettled_ms: millis(oldest),
                 oldest_waiting_ms: self.oldest_waiting_ms(group, view).await,
                 runs: group.state.filter(|_| has_workflows).map(|it| run_counts(it.runs)),
@@ -444,22 +444,6 @@ impl Groups<'_> {
 
     async fn first_unsettled_ms(self, subscription: &SubscriptionView) -> Option<u64> {
         self.reader.stored_ms_at(subscription.topic, subscription.floor).await.ok()?
-    }
-
-    /// Says when a group without members stops keeping its oldest unsettled event, which has this age.
-    fn retention_warning(self, group: &GroupView, oldest: Duration) -> Option<String> {
-        let has_events = group.subscriptions.iter().any(|subscription| subscription.lag > 0);
-        let is_kept = group.state.is_some() || group.name.as_str() == SENDER_GROUP;
-        let idle_since_ms = group.idle_since_ms.filter(|_| has_events && !is_kept)?;
-        let waited_ms = self.node.cluster_ms().saturating_sub(idle_since_ms).min(millis(oldest));
-        let since_ms = self.node.wall_ms().saturating_sub(waited_ms);
-        // Whole seconds, so that the text does not change with each request.
-        let from = time_text(
-            since_ms.checked_add(millis(self.admin.idle_service_retention))? / 1_000 * 1_000,
-        );
-        Some(format!(
-            "no instance runs it; from {from} on, retention can delete its events, unless the service is paused"
-        ))
     }
 }
 

@@ -11,6 +11,7 @@ use tidings_node::storage::reader::EventReader;
 use tidings_state_machine::StateMachine;
 use tidings_types::ask::is_answers_type;
 use tidings_types::effect::CommandReply;
+use tidings_types::id::TopicId;
 use tidings_types::layout::command::Command;
 use tidings_types::name::{CredentialName, TopicName, service_of};
 use tidings_types::schema::{RegisteredSchema, TopicReader, TopicTypes};
@@ -98,10 +99,11 @@ impl Schemas<'_> {
             .map(drop)
     }
 
-    /// Removes the schemas of a type: of one owner or of all owners, and with or without their newest versions.
+    /// Removes the schemas of a type: of one owner or, with `*`, of all owners, and with or without their newest
+    /// versions.
     ///
     /// # Errors
-    /// If the topic does not exist, or the command fails.
+    /// If the topic does not exist, the type has several owners and none is named, or the command fails.
     pub async fn remove(
         self,
         topic: &TopicName,
@@ -110,6 +112,14 @@ impl Schemas<'_> {
         keeps_newest: bool,
     ) -> Result<RemovedSchemasInfo, FindError> {
         let topic = self.admin.topics().find(topic).await?.id;
+        let owner = match owner {
+            Some(name) if name == "*" => None,
+            Some(name) => Some(name),
+            None => match self.only_owner(topic, &event_type).await? {
+                None => return Ok(RemovedSchemasInfo { removed: 0 }),
+                only => only,
+            },
+        };
         match self
             .node
             .run(Command::RemoveSchemas { topic, event_type, owner, keeps_newest })
@@ -118,6 +128,24 @@ impl Schemas<'_> {
             CommandReply::Discarded(removed) => Ok(RemovedSchemasInfo { removed }),
             _ => Err(CommandError::Unknown.into()),
         }
+    }
+
+    /// The one owner of a type's schemas. `None` if the type has no schema.
+    async fn only_owner(
+        self,
+        topic: TopicId,
+        event_type: &str,
+    ) -> Result<Option<String>, FindError> {
+        self.node.catch_up().await?;
+        let types = self.node.read_state(move |state| state.topics().types(topic)).await?;
+        let schemas = types.schemas.iter().filter(|schema| schema.event_type == event_type);
+        let owners: BTreeSet<_> = schemas.map(|schema| schema.owner.name()).collect();
+        if owners.len() > 1 {
+            let matches =
+                owners.iter().map(|owner| format!("the schemas of owner {owner}")).collect();
+            return Err(FindError::Ambiguous { what: format!("type {event_type}"), matches });
+        }
+        Ok(owners.first().map(|&owner| owner.to_owned()))
     }
 
     /// The AsyncAPI 3 document of the cluster.

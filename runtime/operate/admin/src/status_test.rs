@@ -17,7 +17,7 @@ use tidings_types::id::NodeId;
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
-use tidings_types::retention::Retention;
+use tidings_types::retention::{Retention, TopicRetention};
 use tokio::time::{sleep, timeout};
 
 use crate::Admin;
@@ -185,7 +185,8 @@ impl Cluster {
     }
 }
 
-/// The checkpoint keeps the nodes from applying the trim again at their start.
+/// The service first holds its event back, and loses it only once the topic drops events. The checkpoint keeps the
+/// nodes from applying the trim again at their start.
 #[tokio::test(start_paused = true)]
 async fn a_loss_is_a_problem_and_an_incident_on_every_node_after_a_restart() {
     let mut cluster = Cluster::start().await;
@@ -205,8 +206,17 @@ async fn a_loss_is_a_problem_and_an_incident_on_every_node_after_a_restart() {
     .await;
     assert!(waiting.detail.starts_with("1 event waits"), "{waiting:?}");
 
-    let retention = Retention { idle_service: Duration::ZERO, ..Retention::NONE };
-    for command in [Command::Trim { retention }, Command::Checkpoint] {
+    let topics = cluster.admin(1).topics();
+    let expire = |own: &mut TopicRetention| own.age = Some(Duration::ZERO);
+    topics.change_retention(&topic(), expire, false).await.unwrap();
+    let holding = until("a held topic", async || {
+        cluster.problems(1).await.into_iter().find(|it| it.kind == ProblemKind::RetentionHeldBack)
+    })
+    .await;
+    assert_eq!(holding.command, "tidings service rm nightly --dry-run");
+
+    topics.change_retention(&topic(), |own| own.drops = true, false).await.unwrap();
+    for command in [Command::Trim { retention: Retention::NONE }, Command::Checkpoint] {
         cluster.handle(1).run(command).await.unwrap();
     }
     cluster.restart_all().await;

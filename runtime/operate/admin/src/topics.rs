@@ -108,7 +108,7 @@ impl Topics<'_> {
             self.node.run(Command::SetRetention { topic, retention }).await?;
         }
         let topic = TopicInfo {
-            retention: retention_info(&retention, &cluster),
+            retention: retention_info(&retention.for_topic(name), &cluster),
             overrun: overrun_policy(&retention),
             ..info
         };
@@ -184,7 +184,7 @@ impl Topics<'_> {
             broker: self.reader.address_of(&topic.name).map(str::to_owned),
             bytes: topic.n_bytes,
             uncompressed_bytes: topic.uncompressed_bytes,
-            retention: retention_info(&topic.retention, &cluster),
+            retention: retention_info(&topic.retention.for_topic(&topic.name), &cluster),
             overrun: overrun_policy(&topic.retention),
             services: readers.remove(topic.name.as_str()).unwrap_or_default(),
             publishers: view.publishers(topic.name.as_str()),

@@ -199,9 +199,8 @@ fn plan(group: &GroupName, body: &LeaseRequest) -> Result<Plan, Problem> {
         ignored: options.ignore.clone(),
         start: match options.from {
             Some(StartPosition::Latest) => GroupStart::Now,
-            // A read model must not start without the events that retention has deleted.
-            _ if options.broadcast => GroupStart::Beginning,
-            _ => GroupStart::Earliest,
+            Some(StartPosition::Earliest) => GroupStart::Earliest,
+            None => GroupStart::by_default(options.state_version.is_some() || options.broadcast),
         },
         is_broadcast: options.broadcast,
         propagated: options.propagate.clone(),

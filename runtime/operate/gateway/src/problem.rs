@@ -221,6 +221,7 @@ impl From<&SeekError> for Problem {
             | SeekError::Asks { .. }
             | SeekError::HandledEventsForgotten { .. }
             | SeekError::MovedTimers { .. }
+            | SeekError::Gap { .. }
             | SeekError::UnfinishedCompensation { .. }
             | SeekError::CancellationsForgotten { .. }
             | SeekError::TimerTopic { .. }
@@ -275,6 +276,7 @@ impl From<&EraseError> for Problem {
         let code = match error {
             EraseError::KeyCount { .. }
             | EraseError::BadKey { .. }
+            | EraseError::NoScope { .. }
             | EraseError::EmptyList { .. } => error_codes::WRONG_SHAPE,
             EraseError::Unhandled { .. } => error_codes::UNHANDLED_EVENTS,
             EraseError::Busy { .. } => error_codes::TOO_MANY_REQUESTS,

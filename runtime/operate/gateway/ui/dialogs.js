@@ -439,7 +439,7 @@ function openReset(group, emits) {
   /** @param {Api.ResetTopic} topic */
   const ofTopic = ({ topic, missing }) =>
     missing
-      ? ` Retention has deleted ${count(missing, 'event')} from ${topic}, so the new state will be incomplete.`
+      ? ` Retention, compaction or erasure has removed ${count(missing, 'event')} from ${topic}.`
       : '';
   countAndConfirm(
     send,
@@ -448,6 +448,7 @@ function openReset(group, emits) {
       deletes_keys: keys,
       discards_dead_letters: dead,
       missing_timers: timers,
+      has_gap: hasGap,
       also_discards: effects,
       topics,
     }) => ({
@@ -458,13 +459,13 @@ function openReset(group, emits) {
       )}.${emitsText(
         sum(topics, (it) => it.silent),
         emits,
-      )}${topics.map(cancelledText).join('')}${topics.map(ofTopic).join('')}${ofTimers(timers)} This cannot be undone.`,
-      line: `tidings service seek ${group} --reset-state${emits.flag}`,
-      label: 'Reset',
+      )}${topics.map(cancelledText).join('')}${topics.map(ofTopic).join('')}${hasGap ? ' The new state may be incomplete.' : ''}${ofTimers(timers)} This cannot be undone.`,
+      line: `tidings service seek ${group} --reset-state${emits.flag}${hasGap ? ' --accept-gap' : ''}`,
+      label: hasGap ? 'Reset with missing events' : 'Reset',
       isBad: true,
       action: () =>
         run(
-          () => send({}),
+          () => send(hasGap ? { accept_gap: true } : {}),
           () => `${group} is rebuilding its state.`,
         ),
     }),

@@ -27,7 +27,10 @@ pub(crate) struct ErasedPlan {
     pub(crate) name: &'static str,
     pub(crate) workers: usize,
     pub(crate) is_broadcast: bool,
-    pub(crate) start: GroupStart,
+    /// Whether the plan says that its broadcast resumes after a restart.
+    pub(crate) resumes_on_start: bool,
+    /// `None` unless the plan names a start.
+    pub(crate) start: Option<GroupStart>,
     pub(crate) handlers: Vec<PlannedHandler>,
     pub(crate) workflows: Vec<PlannedWorkflow>,
     pub(crate) reactions: Vec<PlannedReaction>,
@@ -68,7 +71,8 @@ impl ErasedPlan {
             name,
             workers,
             is_broadcast: false,
-            start: GroupStart::Earliest,
+            resumes_on_start: false,
+            start: None,
             handlers: Vec::new(),
             workflows: Vec::new(),
             reactions: Vec::new(),

@@ -351,8 +351,8 @@ impl<S: 'static> Plan<S> {
     /// unblock keys after a rollback. It also lets you skip one version of a type while handling another; otherwise the
     /// unhandled version is dead-lettered.
     ///
-    /// A standalone node and a [broadcast](Self::broadcast) service remember only the types of their current version,
-    /// so they skip events of a removed type automatically.
+    /// A [broadcast](Self::broadcast) service remembers only the types of its current version, so it skips events of a
+    /// removed type automatically.
     ///
     /// It does not subscribe to a topic. Ignoring a type that also has a handler fails with
     /// [`PlanError::HandledAndIgnored`](crate::service::PlanError::HandledAndIgnored).
@@ -504,8 +504,13 @@ impl<S: 'static> Plan<S> {
         self
     }
 
-    /// Gives each process its own subscription, so that it receives every event: for read models in
-    /// files. By default, processes share one subscription and each event goes to one of them.
+    /// Gives each process its own subscription, so that it receives every event. By default, processes share one
+    /// subscription and each event goes to one of them.
+    ///
+    /// A process with a data directory resumes after the last handled event, which suits a `Projection` and a service
+    /// that starts [`from_now`](Self::from_now). Any other service must choose between
+    /// [`replay_on_start`](Self::replay_on_start) and [`resume_on_start`](Self::resume_on_start), or such a process
+    /// fails with [`PlanError::ReplayOrResume`](crate::service::PlanError::ReplayOrResume).
     ///
     /// The other services in a process receive no events until its broadcast services have caught up.
     #[must_use]
@@ -521,14 +526,34 @@ impl<S: 'static> Plan<S> {
     #[must_use]
     pub const fn replay_on_start(mut self) -> Self {
         self.erased.is_broadcast = true;
-        self.erased.start = GroupStart::Replay;
+        self.erased.start = Some(GroupStart::Replay);
+        self
+    }
+
+    /// Like [`broadcast`](Self::broadcast), for a service that keeps its data in its own files, or keeps none. After a
+    /// restart on the same data directory, it resumes after the last handled event.
+    #[must_use]
+    pub const fn resume_on_start(mut self) -> Self {
+        self.erased.is_broadcast = true;
+        self.erased.resumes_on_start = true;
         self
     }
 
     /// Starts a new service after the newest event instead of at the oldest.
     #[must_use]
     pub const fn from_now(mut self) -> Self {
-        self.erased.start = GroupStart::Now;
+        self.erased.start = Some(GroupStart::Now);
+        self
+    }
+
+    /// Starts a new service at the oldest retained event, even if retention has deleted earlier ones. Without a start,
+    /// a new stateful or broadcast service is rejected on such a topic, because its state would be incomplete.
+    #[must_use]
+    pub const fn from_earliest(mut self) -> Self {
+        // A replay starts there too.
+        if !matches!(self.erased.start, Some(GroupStart::Replay)) {
+            self.erased.start = Some(GroupStart::Earliest);
+        }
         self
     }
 }

@@ -48,8 +48,7 @@ impl Server {
         config: &Config,
         services: Vec<ServiceSpec>,
     ) -> Result<Box<dyn Process>> {
-        let RetentionConfig { age, bytes, idle_service, archive_after, wipe_within, .. } =
-            config.retention;
+        let RetentionConfig { age, bytes, archive_after, wipe_within, .. } = config.retention;
         let node = config.node.id;
         let cluster = &config.cluster;
         let cluster = cluster.own_address(node).map(|address| ClusterOptions {
@@ -78,7 +77,7 @@ impl Server {
             memory_bytes: chosen(config.node.memory),
             payload_bytes: chosen(config.delivery.bytes),
             store_memory_bytes: chosen(config.node.store_memory),
-            retention: Retention { age, bytes, idle_service, archive_after },
+            retention: Retention { age, bytes, archive_after, ..Retention::FOREVER },
             wipe_within,
             step_history: config.retention.step_history,
             scrub_interval: config.node.scrub_interval,

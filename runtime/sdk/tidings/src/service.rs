@@ -289,6 +289,15 @@ pub enum PlanError {
         /// Name of the service.
         service: &'static str,
     },
+    /// A broadcast service does not say what happens when its process restarts, or says both.
+    #[error(
+        "service {service}: a broadcast must either replay or resume after a restart; plan `.replay_on_start()` if \
+         the service keeps its data in memory, or `.resume_on_start()` if it keeps it in files or keeps none"
+    )]
+    ReplayOrResume {
+        /// Name of the service.
+        service: &'static str,
+    },
     /// A workflow has an invalid event type or option, or the service cannot store its runs.
     #[error("service {service}: {reason}")]
     Workflow {
@@ -314,11 +323,18 @@ impl PlanError {
     }
 }
 
+/// A service whose plan is valid in a process without a data directory.
+pub(crate) struct CheckedService {
+    pub(crate) spec: ServiceSpec,
+    /// Why it must not run in a process with a data directory, which resumes its broadcasts after a restart.
+    pub(crate) restart_error: Option<PlanError>,
+}
+
 /// Checks a service's plan and erases its types for the node.
 pub(crate) fn spec<S, F>(
     new_service: impl Fn(ServiceContext) -> F + Send + Sync + 'static,
     probes: Probes,
-) -> Result<ServiceSpec, PlanError>
+) -> Result<CheckedService, PlanError>
 where
     S: Service,
     F: Future<Output = Result<S, Failure>> + Send + 'static,
@@ -330,7 +346,24 @@ where
         }),
         stop: |service| Box::pin(downcast::<S>(service).stop()),
     };
-    checked_spec(S::plan(Plan::new(S::NAME)).erased, lifecycle, probes)
+    let plan = S::plan(Plan::new(S::NAME)).erased;
+    let restart_error = check_restart(&plan).err();
+    Ok(CheckedService { spec: checked_spec(plan, lifecycle, probes)?, restart_error })
+}
+
+/// Checks that a broadcast resumes only by choice, because a cache in memory would be empty afterwards.
+fn check_restart(plan: &ErasedPlan) -> Result<(), PlanError> {
+    // A plan does not name its projection, but only a batch handler can write to one.
+    let may_have_projection =
+        cfg!(feature = "projection") && !plan.declaration().batched.is_empty();
+    let is_valid = match plan.start {
+        Some(GroupStart::Replay) => !plan.resumes_on_start,
+        Some(GroupStart::Now) => true,
+        Some(GroupStart::Earliest | GroupStart::Beginning) | None => {
+            !plan.is_broadcast || plan.resumes_on_start || may_have_projection
+        }
+    };
+    if is_valid { Ok(()) } else { Err(PlanError::ReplayOrResume { service: plan.name }) }
 }
 
 fn checked_spec(
@@ -364,7 +397,7 @@ fn checked_spec(
     check_limits(&plan)?;
     check_batching(&plan)?;
     if let Some(journal) = &probes.journal {
-        if matches!(plan.start, GroupStart::Replay) {
+        if plan.start == Some(GroupStart::Replay) {
             journal.add_replay(service);
         }
         for (topic, kind) in plan.types() {
@@ -378,7 +411,9 @@ fn checked_spec(
         group: name,
         topics,
         declaration: Declaration { schedules, ..plan.declaration() },
-        start: plan.start,
+        start: plan
+            .start
+            .unwrap_or(GroupStart::by_default(plan.is_stateful() || plan.is_broadcast)),
         is_broadcast: plan.is_broadcast,
         workers: plan.workers,
         tasks: plan.tasks.clone(),

@@ -12,8 +12,8 @@ export interface Retry {
   /** Default: 30 s. */
   last?: Duration;
   /**
-   * The maximum number of attempts, including the first. Default: 20, but work in progress is retried for a day: a
-   * timer, an ask's answers, or an event that has started a step.
+   * The maximum number of attempts, including the first. By default, an event is retried for a day, or until it has
+   * timed out 20 times in a row. In a broadcast service, an event without steps gets 20 attempts.
    */
   attempts?: number;
 }
@@ -39,7 +39,7 @@ export interface Policy {
   waitLimit?: Duration;
   /**
    * What happens to an event that exhausts its attempts, cannot be decoded, or produces a result that cannot be stored.
-   * Default: `dead_letter`, but `pause_key` for a stateful service's work in progress; see `Retry.attempts`.
+   * Default: `pause_key` in a stateful service, and otherwise `dead_letter`.
    */
   onMaxAttempts?: "dead_letter" | "pause_key";
   /** Default: `normal`. */

@@ -155,9 +155,11 @@ pub enum Refused {
     #[error(transparent)]
     Forbidden(Box<Forbidden>),
     #[error(
-        "the topic {topic} was purged up to offset {start}, so a new read model would be incomplete; \
-         start the instance on the data directory that it had before, or accept the gap: in Rust with \
-         `replay_on_start()` or `from_now()` in the plan, and in other languages with the start `latest`"
+        "retention has deleted the events of {topic} before offset {start}, so a new state or read model would be \
+         incomplete; if the service has run before, keep its data: use `tidings service rename` for a new name, or a \
+         read model's old data directory; otherwise accept the gap by naming a start: `from_earliest()` or \
+         `from_now()` in a Rust plan, `start=\"earliest\"` or `\"latest\"` in Python, and `from: \"earliest\"` or \
+         `\"latest\"` in TypeScript and over HTTP"
     )]
     HistoryPurged { topic: TopicName, start: Offset },
     #[error("the service has dead letters of this topic; redrive or discard them first")]

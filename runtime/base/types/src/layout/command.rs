@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::ask_page::PageRow;
 use super::byte_reader::{ByteReader, Malformed};
 use super::cancellation::CancelEvents;
+use super::catch_up::CatchUpChange;
 use super::complete_ask::AskDiscard;
 pub use super::dead_letter::DeadReason;
 use super::dead_letter::{DeadLetterCount, DeadLetterKey, DeadLetterRow};
@@ -397,6 +398,10 @@ pub enum Command {
     // Renaming
     /// Renames a group without members, together with its internal topics, schedules, schemas and permissions.
     RenameGroup { group: GroupId, name: GroupName },
+
+    // Catch-ups
+    /// Changes what becomes of the events that a group has passed over before it had their handler.
+    CatchUp { group: GroupId, change: CatchUpChange },
 }
 
 /// A party that has a [quota](crate::quota) of the topics. The order is persisted.
@@ -501,6 +506,13 @@ pub enum GroupStart {
     Replay,
     /// The first event that the topic has ever had. A new subscription is refused if that was deleted.
     Beginning,
+}
+
+impl GroupStart {
+    /// The start of a service that names none. A state or a read model must not silently lack deleted events.
+    pub const fn by_default(needs_history: bool) -> Self {
+        if needs_history { Self::Beginning } else { Self::Earliest }
+    }
 }
 
 /// An event that a group stopped retrying, with everything an operator needs to decide about it.
@@ -615,6 +627,7 @@ impl Command {
             | Self::Checkpoint
             | Self::Purge { .. }
             | Self::RaiseVersion(_) => ClusterVersion::FIRST,
+            Self::CatchUp { .. } => ClusterVersion::SECOND,
         }
     }
 
@@ -710,6 +723,7 @@ impl Command {
             | Self::OpenInstance { .. }
             | Self::CloseInstance { .. }
             | Self::CreateAuditTopic
+            | Self::CatchUp { .. }
             | Self::Cancel(_)
             | Self::DeclareHandlers { .. }
             | Self::SkipEvents { .. }

@@ -31,7 +31,7 @@ use tokio::task::JoinSet;
 
 use crate::admin::unreadable;
 use crate::erasures::eraser::{Eraser, PATIENCE};
-use crate::erasures::selection::stateful_groups;
+use crate::erasures::selection::{reaches, stateful_groups};
 use crate::erasures::tally::Found;
 use crate::error::FindError;
 
@@ -100,14 +100,18 @@ impl Eraser {
     ) -> Result<(), FindError> {
         let keys: BTreeSet<_> = self.request.keys.iter().map(String::as_bytes).collect();
         for group in cut.steps().ended_loads().into_iter().map(|load| load.group) {
+            let is_reached = cut
+                .group_by_id(group)
+                .is_some_and(|found| reaches(&self.request, &self.scope, &found, cut));
             let mut next = Some(RowKind::all_ended().start);
             while let Some(rows) = self.next_page(Table::Steps(group), &mut next).await? {
                 let mut found = Vec::new();
                 for (key, _) in rows {
                     let JournalKey { topic, id, .. } =
                         JournalKey::parse(&key).map_err(unreadable)?;
-                    // History outlives a removed topic, which no erasure can name.
-                    let has_topic = self.scope.has_topic(topic) || cut.topic(topic).is_none();
+                    // History outlives a removed topic, which an erasure can select only through the service.
+                    let has_topic =
+                        self.scope.has_topic(topic) || (is_reached && cut.topic(topic).is_none());
                     if has_topic && keys.contains(id.event.key()) {
                         self.count(Found::in_subscription(DataKind::Steps, topic, group), 1);
                         found.push(key);

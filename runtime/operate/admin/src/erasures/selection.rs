@@ -12,7 +12,11 @@ use tidings_types::id::TopicId;
 use tidings_types::limits::KEY_BYTES_MAX;
 use tidings_types::name::{GroupName, service_of};
 
+use crate::admin::first_and_count;
 use crate::error::{EraseError, FindError};
+
+/// The most topics or services that an error offers.
+const CANDIDATES_MAX: usize = 20;
 
 /// What happens to a name or a pattern that matches nothing.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -24,7 +28,7 @@ pub(super) enum UnknownNames {
 /// The keys, topics and groups that a request selects.
 ///
 /// # Errors
-/// If the keys are invalid, a list is empty, or a name or a pattern matches nothing.
+/// If the keys are invalid, both lists are missing, a list is empty, or a name or a pattern matches nothing.
 pub(super) fn scope_of(
     request: &EraseRequest,
     state: &StateMachine,
@@ -45,6 +49,10 @@ pub(super) fn scope_of(
         }
     }
     if request.topics.is_none() && request.services.is_none() {
+        return Err(no_scope(state));
+    }
+    // A pattern would miss the internal topics, and those that a restore brings back.
+    if request.services.is_none() && request.topics.iter().flatten().any(|topic| topic == "*") {
         return Ok(ErasureScope { keys, topics: None });
     }
     let mut topics = topics_of(request, state, unknown)?;
@@ -54,6 +62,25 @@ pub(super) fn scope_of(
     topics.append(&mut topics.iter().filter_map(dead_letter_topic).collect());
     topics.append(&mut refusal_topics(&topics, state, bridges));
     Ok(ErasureScope { keys, topics: Some(topics) })
+}
+
+/// The error that lists the topics and the stateful services.
+fn no_scope(state: &StateMachine) -> EraseError {
+    let topics = state.topics().all().filter(|topic| !topic.name.is_internal());
+    let services = state.groups().all().filter(|group| group.state.is_some());
+    EraseError::NoScope {
+        topics: candidates(topics.map(|topic| topic.name.shown().to_owned()).collect()),
+        services: candidates(services.map(|group| group.name.to_string()).collect()),
+    }
+}
+
+fn candidates(names: BTreeSet<String>) -> String {
+    let (first, n_all) = first_and_count(names.into_iter(), CANDIDATES_MAX);
+    match n_all {
+        0 => "there is none".to_owned(),
+        1..=CANDIDATES_MAX => first.join(", "),
+        _ => format!("{} and {} more", first.join(", "), n_all - CANDIDATES_MAX),
+    }
 }
 
 /// The topics with the reports about rows and messages that may have been meant for the selected topics. That
@@ -80,6 +107,22 @@ pub(super) fn stateful_groups(scope: &ErasureScope, state: &StateMachine) -> Vec
     state.groups().all().filter(is_selected).collect()
 }
 
+/// Whether the request names a group, or the group is known to have read a topic of the scope.
+pub(super) fn reaches(
+    request: &EraseRequest,
+    scope: &ErasureScope,
+    group: &GroupView,
+    state: &StateMachine,
+) -> bool {
+    scope.topics.is_none()
+        || request.services.iter().flatten().any(|pattern| names_group(pattern, group))
+        || read_topics(group, state).any(|topic| scope.has_topic(topic))
+}
+
+fn names_group(pattern: &str, group: &GroupView) -> bool {
+    matches(pattern, group.name.as_str()) || pattern == service_of(group.name.as_str()).0
+}
+
 fn topics_of(
     request: &EraseRequest,
     state: &StateMachine,
@@ -92,10 +135,7 @@ fn topics_of(
             matches(pattern, topic.name.shown())
         })?;
     let mut topics: BTreeSet<_> = topics.iter().map(|topic| topic.id).collect();
-    let mut groups =
-        select("service", group_patterns, unknown, state.groups().all(), |pattern, group| {
-            matches(pattern, group.name.as_str()) || pattern == service_of(group.name.as_str()).0
-        })?;
+    let mut groups = select("service", group_patterns, unknown, state.groups().all(), names_group)?;
     if request.topics.is_none() {
         topics.extend(groups.iter().flat_map(|group| read_topics(group, state)));
     } else if request.services.is_none() {

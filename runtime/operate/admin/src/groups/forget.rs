@@ -48,6 +48,11 @@ impl Groups<'_> {
         if kind == EXPIRY_TYPE {
             return Err(ForgetError::BuiltIn { group: group.name, kind: kind.to_owned() });
         }
+        if filters.len() > 1 {
+            let matches = filters.iter().map(|filter| format!("topic {}", filter.topic)).collect();
+            let what = format!("type {}", printable(kind));
+            return Err(FindError::Ambiguous { what, matches }.into());
+        }
         let reasons: Vec<_> = filters.iter().map(WaitInfo::no_handler).collect();
         let mut waiting = group.backlog.unwrap_or_default().reasons;
         waiting.retain(|count| reasons.contains(&count.waits_for));

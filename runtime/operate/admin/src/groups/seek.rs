@@ -51,6 +51,8 @@ struct Seek {
 struct ResetEvents {
     topics: Vec<ResetTopicInfo>,
     missing_timers: u64,
+    /// A sentence for each topic whose events the rebuilt state may lack.
+    gaps: Vec<String>,
 }
 
 /// The compacted and erased events from the target of a seek on.
@@ -123,21 +125,33 @@ impl Seeks<'_> {
     ///
     /// # Errors
     /// If the group does not exist or is not stateful, handlers are still running after 5 s, or the command fails. Also
-    /// if the group would emit events again that it handles itself, or cannot leave out its emitted events.
+    /// if the group would emit events again that it handles itself, or cannot leave out its emitted events, or if
+    /// its topics have lost events and the request does not accept that. A dry run only reports such a gap.
     pub async fn reset_state(
         self,
         name: &GroupName,
-        ResetRequest { emit_again, dry_run }: ResetRequest,
+        ResetRequest { emit_again, accept_gap, dry_run }: ResetRequest,
     ) -> Result<ResetInfo, SeekError> {
         let emits = ReplayEmits::from_flag(emit_again);
         let (group, preview) = self.preview_reset(name, emits).await?;
         // Counting can read many events, so it comes before delivery is on hold.
-        let ResetEvents { topics, missing_timers } = self.reset_events(name, emits).await?;
+        let ResetEvents { topics, missing_timers, gaps } = self.reset_events(name, emits).await?;
+        let has_gap = !gaps.is_empty();
         let command = Command::ResetState { group, emits };
         if dry_run {
             let also_discards =
                 service_side_effects(dry_run::preview(self.node, &command, true).await?);
-            return Ok(ResetInfo { also_discards, topics, missing_timers, dry_run, ..preview });
+            return Ok(ResetInfo {
+                also_discards,
+                topics,
+                missing_timers,
+                has_gap,
+                dry_run,
+                ..preview
+            });
+        }
+        if has_gap && !accept_gap {
+            return Err(SeekError::Gap { group: name.to_string(), gaps: gaps.join(", and ") });
         }
         let admin = self.admin.shared();
         let name = name.clone();
@@ -146,7 +160,7 @@ impl Seeks<'_> {
             let (_, done) = admin.seeks().preview_reset(&name, emits).await?;
             let also_discards =
                 service_side_effects(run_or_preview(&admin.node, command, false).await?);
-            Ok(ResetInfo { also_discards, topics, missing_timers, ..done })
+            Ok(ResetInfo { also_discards, topics, missing_timers, has_gap, ..done })
         })
         .await
     }
@@ -347,6 +361,7 @@ impl Seeks<'_> {
             also_discards: Vec::new(),
             topics: Vec::new(),
             missing_timers: 0,
+            has_gap: false,
             dry_run: false,
         };
         Ok((group.id, info))
@@ -361,10 +376,11 @@ impl Seeks<'_> {
         let group = self.admin.groups().find(name).await?;
         let ids: Vec<_> = group.subscriptions.iter().map(|it| it.topic).collect();
         let query = move |state: &StateMachine| {
-            ids.into_iter().filter_map(|id| state.topic(id)).collect::<Vec<_>>()
+            let with_moves = |id| Some((state.topic(id)?, has_moved_keys(state, id)));
+            ids.into_iter().filter_map(with_moves).collect::<Vec<_>>()
         };
         let mut events = ResetEvents::default();
-        for topic in self.node.read_state(query).await.map_err(FindError::from)? {
+        for (topic, has_moved_keys) in self.node.read_state(query).await.map_err(FindError::from)? {
             let start = TopicOffset::new(topic.id, topic.start);
             let n_silent = self.count_silent(group.id, name, &topic.name, start, emits).await?;
             if group.name.is_timer_topic(&topic.name) {
@@ -374,13 +390,24 @@ impl Seeks<'_> {
             let n_gaps = self.reader.count_gaps(topic.id, topic.start..topic.end).await;
             let n_gaps = n_gaps.map_err(FindError::from)?;
             let (cancelled, forgotten) = self.count_cancelled(group.id, start).await?;
+            let missing = topic.start.get() + n_gaps;
+            let shown = topic.name.shown();
+            if missing > 0 {
+                events.gaps.push(format!(
+                    "retention, compaction or erasure removed {missing} of the events in {shown}"
+                ));
+            } else if has_moved_keys {
+                events.gaps.push(format!(
+                    "keys of {shown} have moved here from a cell that may have deleted some of their events"
+                ));
+            }
             events.topics.push(ResetTopicInfo {
                 topic: topic.name.to_string(),
                 delivers: topic.end.since(topic.start).saturating_sub(n_gaps + cancelled),
                 cancelled,
                 forgotten,
                 silent: n_silent.saturating_sub(n_gaps),
-                missing: topic.start.get() + n_gaps,
+                missing,
             });
         }
         Ok(events)
@@ -466,6 +493,15 @@ impl Seeks<'_> {
             sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// Whether this cell has taken over keys of the topic. A move does not say how much of their history was left.
+fn has_moved_keys(state: &StateMachine, topic: TopicId) -> bool {
+    let Some(ownership) = state.cells().ownership() else { return false };
+    state.cells().is_shared(topic)
+        && ownership
+            .tenures()
+            .any(|(partition, tenure)| ownership.owns(partition) && tenure.epoch > 0)
 }
 
 /// Rejects the resets that no single topic is to blame for.

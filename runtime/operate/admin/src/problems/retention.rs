@@ -1,6 +1,6 @@
 //! Problems with retention: a group that holds back expired events, and a group that has missed deleted events.
 
-use tidings_api::{IncidentInfo, ProblemInfo, ProblemKind, ServiceInfo, Severity};
+use tidings_api::{IncidentInfo, ProblemInfo, ProblemKind, ServiceInfo, ServiceState, Severity};
 use tidings_config::quantity::show_rounded_size;
 use tidings_state_machine::HeldBack;
 use tidings_types::limits::SEGMENT_BYTES;
@@ -13,7 +13,7 @@ pub(crate) fn held_back(held: &HeldBack, topic: &str, group: &ServiceInfo) -> Pr
     let event = format!("{topic}@{}", held.floor);
     let n_events = count(held.n_events, "expired event", "expired events");
     let severity = if held.n_bytes < SEGMENT_BYTES { Severity::Notice } else { Severity::Warning };
-    ProblemInfo {
+    let holding = ProblemInfo {
         detail: format!(
             "{name} has not settled {event}, so {n_events} ({}) cannot be deleted. Other topics are not affected.",
             show_rounded_size(held.n_bytes)
@@ -26,6 +26,20 @@ pub(crate) fn held_back(held: &HeldBack, topic: &str, group: &ServiceInfo) -> Pr
             ProblemKind::RetentionHeldBack,
             format!("{name} holds back the retention of {topic}"),
         )
+    };
+    if group.state != ServiceState::NotRunning {
+        return holding;
+    }
+    // Nothing but an operator ends this, however few the events are.
+    ProblemInfo {
+        severity: Severity::Warning,
+        detail: format!(
+            "{} The service is not running, so {topic} grows until its disk quota stops publishers. Start the \
+             service, or remove it if it is gone for good.",
+            holding.detail
+        ),
+        command: format!("tidings service rm {name} --dry-run"),
+        ..holding
     }
 }
 

@@ -261,6 +261,32 @@ fn the_state_of_a_newer_version_waits_for_that_version() {
 }
 
 #[test]
+fn a_type_in_several_topics_is_forgotten_only_in_a_named_one() {
+    let node = served();
+    let handlers = ["users", "orders"].map(|topic| json!({"topic": topic, "type": "a.v1"}));
+    Client::new(&node, "a", json!({"handlers": handlers})).ask();
+    let ambiguous = node.post("/v1/services/mail/forget", r#"{"type":"a.v1"}"#);
+    assert_eq!(ambiguous.code(), "T0145");
+    assert!(ambiguous.text().contains("topic orders, and in topic users"), "{}", ambiguous.text());
+}
+
+#[test]
+fn a_new_state_or_read_model_must_name_its_start_once_events_are_deleted() {
+    for mut plan in [json!({"state_version": 1}), json!({"broadcast": true})] {
+        let node = Served::start_in_memory();
+        assert_eq!(node.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+        publish(&node, &["deleted"]);
+        node.services_runtime.block_on(node.core.as_ref().unwrap().trim());
+        publish(&node, &["kept"]);
+        let rejected = node.post(LEASE, &Client::new(&node, "a", plan.clone()).body.to_string());
+        assert_eq!(rejected.status, 409, "{}", rejected.text());
+        assert!(rejected.text().contains("naming a start"), "{}", rejected.text());
+        plan["from"] = "earliest".into();
+        assert_eq!(Client::new(&node, "b", plan).lease()["events"][0]["key"], "kept");
+    }
+}
+
+#[test]
 fn a_plan_chooses_the_start_the_attempts_and_a_reaction_to_dead_letters() {
     let node = served();
     publish(&node, &["early"]);

@@ -176,7 +176,7 @@ fn null_and_empty_mean_absent_in_every_optional_field_of_every_request() {
             let mut body = sample.clone();
             body.pointer_mut(&parent).unwrap().as_object_mut().unwrap().remove(&name);
             let absent = parsed(request, &body);
-            // An erasure rejects an empty scope, because its default is to erase everywhere.
+            // An erasure rejects an empty list, because a missing one is derived from the other.
             let empty = empty.filter(|_| request != "EraseRequest");
             for unset in empty.into_iter().chain([Value::Null]) {
                 body.pointer_mut(&parent).unwrap()[&name] = unset;

@@ -147,7 +147,8 @@ fn lists_and_counts_cover_stored_runs_and_unhandled_starts() {
         "tidings workflow ls mail --status failed"
     );
 
-    let erased = node.post("/v1/erasures", r#"{"keys":["a"],"discard_unhandled":true}"#);
+    let erased =
+        node.post("/v1/erasures", r#"{"keys":["a"],"topics":["*"],"discard_unhandled":true}"#);
     assert!(erased.status < 300, "{}", erased.text());
     wait_for_group(&node, "runs", &json!({"open": 0, "queued": 0, "failed": 0, "finished": 1}));
 }
@@ -188,6 +189,39 @@ fn a_timeline_has_the_journal_and_the_wait_and_hides_values_from_viewers() {
     for (person, status) in [(starter, 200), (signaller, 403), (viewer, 403)] {
         assert_eq!(person.ask(&node, &format!("GET {}", result_path("b1")), "").status, status);
     }
+}
+
+/// Ada and Bob may both publish to the topic. Bob tries a handle, and a request that is deduplicated against the start.
+#[test]
+fn a_run_is_private_to_its_caller_before_and_after_it_is_stored() {
+    let node = served();
+    let mail = service(&node);
+    let [ada, bob] =
+        ["ada", "bob"].map(|name| Person::with(&node, name, json!({"publish": ["users"]})));
+    let read =
+        |person: &Person, id| person.ask(&node, &format!("GET {}", result_path(id)), "").status;
+    let request = |person: &Person| {
+        person
+            .ask(&node, &format!("POST {EVENTS}?reply_from=mail"), &start_event("a1"))
+            .text()
+            .to_owned()
+    };
+    assert_eq!(ada.ask(&node, &format!("POST {EVENTS}"), &start_event("a1")).status, 201);
+    assert_eq!([read(&ada, "a1"), read(&bob, "a1")], [200, 403]);
+
+    let leased = mail.lease();
+    let mut ack = completion("a1");
+    ack["maps"][RUNS_MAP]["set"][token("a1")]["caller"] = leased.event["caller"].clone();
+    leased.report(ack);
+    wait_for_group(&node, "lag", &json!(0));
+    assert_eq!([read(&ada, "a1"), read(&bob, "a1")], [200, 403]);
+    assert!(request(&ada).contains("Zoe is paid") && !request(&bob).contains("Zoe is paid"));
+
+    start(&node, "b1");
+    assert_eq!(read(&ada, "b1"), 403, "an operator's run");
+    let named = json!({"type": "a.v1", "key": "c", "id": "c1", "data": 1, "headers": [["workflowcaller", "bob"]]});
+    assert_eq!(node.post(EVENTS, &named.to_string()).status, 201);
+    assert_eq!([read(&ada, "c1"), read(&bob, "c1")], [403, 200]);
 }
 
 #[test]

@@ -104,6 +104,21 @@ fn both_versions_of_a_deploy_accept_at_every_node_until_the_old_one_is_removed()
 }
 
 #[test]
+fn a_removal_must_name_one_of_several_owners() {
+    let node = served();
+    for query in ["", "?service=mail", "?service=billing"] {
+        let registered = node.ask("PUT", &format!("{SCHEMA}{query}"), JSON, &schema("integer"));
+        assert_eq!(registered.status, 200, "{}", registered.text());
+    }
+    let remove = |query: &str| node.ask("DELETE", &format!("{SCHEMA}{query}"), "", "");
+    let ambiguous = remove("");
+    assert_eq!(ambiguous.code(), "T0145");
+    assert!(ambiguous.text().contains("owner billing"), "{}", ambiguous.text());
+    assert_eq!(remove("?owner=mail").json(), json!({"removed": 1}));
+    assert_eq!(remove("?owner=*").json(), json!({"removed": 2}));
+}
+
+#[test]
 fn a_wrong_emit_leaves_the_lease_open_and_a_misspelled_type_is_a_warning() {
     let node = served();
     assert_eq!(node.ask("PUT", SCHEMA, JSON, &schema("integer")).status, 200);

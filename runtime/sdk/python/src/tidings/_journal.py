@@ -45,7 +45,7 @@ class Journal:
         self._socket.close()
 
     def declare(self, plan: Plan) -> None:
-        if plan.options["broadcast"] and plan.options["from"] == "earliest":
+        if plan.options["broadcast"] and plan.options["from"] != "latest":
             self._write(f"replay {plan.name}")
         for handler in [*plan.handlers, *plan.timers.values()]:
             self._write(f"handler {plan.name} {handler.topic} {handler.event_type or '*'}")

@@ -70,7 +70,9 @@ class Service(Generic[State]):
         upgrade: Migrates a state, given its old version and decoded JSON. By default that JSON is
             validated as the current type, and its key waits if a field would be lost. The result is
             stored once a handler changes it.
-        start: Where a new service starts reading.
+        start: Where a new service starts reading. Without it, the service starts at the earliest
+            retained event, but a stateful or broadcast service is rejected if retention has
+            deleted earlier events.
         timeout: The default handler timeout.
         retry: The default retry policy.
         limit: A concurrency and rate limit for the whole service.
@@ -95,7 +97,7 @@ class Service(Generic[State]):
         initial: Callable[[], State] | None = None,
         version: int = 1,
         upgrade: Callable[[int, Any], State] | None = None,
-        start: Literal["earliest", "latest"] = "earliest",
+        start: Literal["earliest", "latest"] | None = None,
         timeout: Duration = 30,
         retry: Retry | None = None,
         limit: Limit | None = None,

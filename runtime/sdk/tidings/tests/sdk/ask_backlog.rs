@@ -185,7 +185,12 @@ mod slow {
         assert_eq!(cancelled.count, u64::from(N_ROUNDS));
 
         let keys = vec!["100".to_owned()];
-        let mut request = EraseRequest { keys, discard_unhandled: true, ..EraseRequest::default() };
+        let mut request = EraseRequest {
+            keys,
+            topics: Some(vec!["*".to_owned()]),
+            discard_unhandled: true,
+            ..EraseRequest::default()
+        };
         let erased = loop {
             let erased = node.admin().erasures().erase(request.clone(), None).await.unwrap();
             if erased.cursor.is_none() {

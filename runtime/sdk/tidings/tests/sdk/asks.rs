@@ -353,7 +353,12 @@ const FIXED: &str = "0 on time, others: []";
 
 async fn erase(node: &TestNode, key: &str) {
     let keys = vec![key.to_owned()];
-    let mut request = EraseRequest { keys, discard_unhandled: true, ..EraseRequest::default() };
+    let mut request = EraseRequest {
+        keys,
+        topics: Some(vec!["*".to_owned()]),
+        discard_unhandled: true,
+        ..EraseRequest::default()
+    };
     while let EraseInfo { cursor: cursor @ Some(_), .. } =
         node.admin().erasures().erase(request.clone(), None).await.expect("the node leads")
     {
@@ -388,7 +393,7 @@ async fn a_service_that_asks_cannot_be_reset_and_is_repaired_in_place() {
     node.publish(place(&["rice", "slow"], Script::Plain)).await;
     wait_for_asks(&node, 1, 0).await;
     for emit_again in [false, true] {
-        let request = ResetRequest { emit_again, dry_run: false };
+        let request = ResetRequest { emit_again, ..ResetRequest::default() };
         let refused = node.admin().seeks().reset_state(&orders(), request).await;
         assert!(matches!(refused, Err(SeekError::Asks { .. })), "{refused:?}");
     }

@@ -261,7 +261,7 @@ async fn a_reset_keeps_cancelled_events_and_timers_cancelled() {
             let reset = node
                 .admin()
                 .seeks()
-                .reset_state(&group, ResetRequest { emit_again, dry_run })
+                .reset_state(&group, ResetRequest { emit_again, dry_run, accept_gap: false })
                 .await
                 .unwrap();
             assert_eq!((reset.topics[0].delivers, reset.topics[0].cancelled), (2, 1));

@@ -191,7 +191,12 @@ impl Cells {
 
     async fn erase(&self, key: &str) -> Result<EraseInfo, EraseError> {
         let keys = vec![key.to_owned()];
-        let mut request = EraseRequest { keys, discard_unhandled: true, ..EraseRequest::default() };
+        let mut request = EraseRequest {
+            keys,
+            topics: Some(vec!["*".to_owned()]),
+            discard_unhandled: true,
+            ..EraseRequest::default()
+        };
         loop {
             match self.leader().admin().erasures().erase(request.clone(), None).await? {
                 EraseInfo { cursor: cursor @ Some(_), .. } => request.cursor = cursor,
@@ -264,6 +269,24 @@ async fn a_cancellation_comes_after_its_event_by_key_position_or_id() {
 
     assert_eq!(cells.follower().ask(JOBS, job(FOREIGN, 1)).await, 1);
     assert_eq!(cells.two.state::<Jobs>(FOREIGN).await, Some(vec![0, 1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_is_private_to_the_instance_that_started_it_in_either_cell() {
+    let cells = Cells::start().await;
+    let start_instance = async |name| {
+        let credential = cells.one.create_credential(name, &[], &[JOBS]).await;
+        cells.one.start_instance(&credential, TestNode::builder()).await.unwrap()
+    };
+    let [ada, bob] = [start_instance("ada").await, start_instance("bob").await];
+    for key in [OWN, FOREIGN] {
+        let start = Postponed { key: key.to_owned() };
+        let run = ada.publisher().start_workflow(JOBS, &start).await.unwrap();
+        sleep(1.mins()).await;
+        assert_eq!(run.status().await.unwrap(), RunStatus::Waiting);
+        let error = bob.publisher().workflow_run::<Postponed>(JOBS, key, run.id()).status().await;
+        assert!(error.unwrap_err().to_string().contains("bob has not started this run"));
+    }
 }
 
 #[tokio::test(start_paused = true)]

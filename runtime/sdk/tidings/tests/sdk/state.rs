@@ -3,11 +3,12 @@
 mod emitting;
 mod erasing;
 mod faults;
-mod in_progress;
+mod history;
 mod keys;
 mod maps;
 mod outages;
 mod passes;
+mod patience;
 mod rebuilding;
 mod rules;
 mod timers;

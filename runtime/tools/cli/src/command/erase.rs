@@ -31,20 +31,20 @@ const EXPORT: &str = "tidings backup export DIR";
 ///
 /// Once the command returns, the data can no longer be read. Each node then wipes the bytes from its files, by default
 /// within an hour. Offsets do not change, and later events with these keys are handled normally. Older backups still
-/// contain the data; run `tidings backup export` so that a restore leaves it out. Without --topic and --service, the
-/// keys are erased everywhere, in all cells.
+/// contain the data; run `tidings backup export` so that a restore leaves it out. Say where to erase with --topic or
+/// --service; --topic '*' erases everywhere. The command covers all cells.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// A key to erase; can be repeated
     #[arg(long = "key", value_name = "KEY", required_unless_present_any = ["keys_from", "pending"])]
     keys: Vec<String>,
-    /// File with one key per line, which keeps the keys out of your shell history
+    /// UTF-8 file with one key per line, which keeps the keys out of your shell history
     #[arg(long, value_name = "FILE")]
     keys_from: Option<PathBuf>,
-    /// A topic or a pattern such as 'orders.*'; can be repeated [default: the topics that the services read]
+    /// A topic or a pattern such as 'orders.*' or '*'; can be repeated [with only --service: the topics that it reads]
     #[arg(long = "topic", value_name = "TOPIC")]
     topics: Vec<String>,
-    /// A service or a pattern whose state is erased; can be repeated [default: the services that read the topics]
+    /// A service or a pattern whose state is erased; can be repeated [with only --topic: the services that read it]
     #[arg(long = "service", value_name = "SERVICE")]
     groups: Vec<String>,
     /// Also erase events that a service has not handled yet; it will never receive them
@@ -75,10 +75,9 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     }
     let Args { mut keys, topics, groups, discard_unhandled, dry_run, wait: wipe_now, .. } = args;
     if let Some(path) = args.keys_from {
-        let text = std::fs::read_to_string(&path).map_err(|error| error.to_string());
-        keys.extend(
-            text.and_then(|it| keys_in(&it)).map_err(|reason| CliError::File { path, reason })?,
-        );
+        let bytes = std::fs::read(&path).map_err(|error| error.to_string());
+        let listed = bytes.and_then(|bytes| keys_in(&bytes));
+        keys.extend(listed.map_err(|reason| CliError::File { path, reason })?);
     }
     keys.sort_unstable();
     keys.dedup();
@@ -171,18 +170,43 @@ fn warn_of_unknown_keys(output: &Output, reports: &UnknownKeyInfo) {
     ));
 }
 
-/// Reads one key from each line, and refuses blanks around a key. An invisible character would make another key, whose
-/// erasure succeeds and removes nothing.
-fn keys_in(text: &str) -> Result<Vec<String>, String> {
-    let lines = (1..).zip(text.trim_start_matches('\u{feff}').lines());
-    let key = |(number, line): (u64, &str)| {
-        if line == line.trim() {
-            Ok(line.to_owned())
-        } else {
-            Err(format!("line {number} starts or ends with whitespace; pass such a key with --key"))
+/// Reads one key from each line, and rejects a line that may not be the key that its author sees. The erasure of
+/// another key would succeed and remove nothing.
+fn keys_in(bytes: &[u8]) -> Result<Vec<String>, String> {
+    let mut keys = Vec::new();
+    for (number, line) in (1_u64..).zip(bytes.split(|&byte| byte == b'\n')) {
+        let Some(line) = str::from_utf8(line).ok().filter(|line| !line.contains('\0')) else {
+            return Err(format!(
+                "line {number} is not UTF-8, and may be UTF-16 or a Windows code page; save the file as UTF-8"
+            ));
+        };
+        // A byte order mark begins another file, even if `cat` has joined it to a last line without an end.
+        for key in line.split(['\r', '\u{feff}']).filter(|key| !key.is_empty()) {
+            if let Some(flaw) = flaw_of(key) {
+                return Err(format!(
+                    "line {number} {flaw}; correct it, or pass such a key with --key"
+                ));
+            }
+            keys.push(key.to_owned());
         }
-    };
-    lines.filter(|(_, line)| !line.is_empty()).map(key).collect()
+    }
+    Ok(keys)
+}
+
+/// Why a line of a file is probably not meant as a key.
+fn flaw_of(key: &str) -> Option<String> {
+    if key != key.trim() {
+        return Some("starts or ends with whitespace".to_owned());
+    }
+    if key.starts_with('"') && key.ends_with('"') {
+        return Some("is quoted, as in a CSV file".to_owned());
+    }
+    let invisible = key.chars().find(|&character| {
+        // A soft hyphen, zero-width and directional marks, and Unicode's line separators.
+        character.is_control()
+            || matches!(character, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}')
+    })?;
+    Some(format!("has the invisible character U+{:04X}", u32::from(invisible)))
 }
 
 /// Erases any number of keys in parts. The result has the id of the last part, whose wipe includes the others.
@@ -348,7 +372,31 @@ mod tests {
 
     #[test]
     fn a_file_from_a_spreadsheet_gives_the_intended_keys() {
-        assert_eq!(keys_in("\u{feff}a\r\n\r\nb c\r\n").unwrap(), ["a", "b c"]);
-        assert!(keys_in("a\nb \n").unwrap_err().starts_with("line 2 "));
+        for text in [
+            "\u{feff}a\r\n\r\nb c\r\n",
+            "\u{feff}a\r\n\u{feff}b c\r\n",
+            "\u{feff}a\u{feff}b c",
+            "a\rb c\r",
+        ] {
+            assert_eq!(keys_in(text.as_bytes()).unwrap(), ["a", "b c"], "{text:?}");
+        }
+    }
+
+    #[test]
+    fn a_line_that_would_erase_another_key_is_rejected_with_its_cause() {
+        let cases: [(&[u8], &str); 8] = [
+            (b"a\nb \n", "line 2 starts or ends with whitespace"),
+            (b"\xff\xfea\0\n\0", "line 1 is not UTF-8"),
+            (b"a\0\n\0b\0", "line 1 is not UTF-8"),
+            (b"a\n\xfe\xff\0b", "line 2 is not UTF-8"),
+            (b"a\nJos\xe9\n", "line 2 is not UTF-8"),
+            (b"\"a,b\"\n", "line 1 is quoted"),
+            (b"7\tAda\n", "line 1 has the invisible character U+0009"),
+            ("a\n7\u{200b}".as_bytes(), "line 2 has the invisible character U+200B"),
+        ];
+        for (bytes, cause) in cases {
+            let error = keys_in(bytes).unwrap_err();
+            assert!(error.starts_with(cause), "{error}");
+        }
     }
 }

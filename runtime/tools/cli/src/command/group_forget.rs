@@ -17,7 +17,7 @@ pub(crate) struct Args {
     /// The event type with its version, such as order.placed.v2, or '*' for a catch-all
     #[arg(long = "type", value_name = "TYPE")]
     kind: String,
-    /// Forget the type only for this topic or pattern, as `tidings service show` lists it
+    /// The topic or pattern, as `tidings service show` lists it; required if several have the type
     #[arg(long)]
     topic: Option<String>,
     /// Only show how many events are waiting for the type
@@ -59,7 +59,7 @@ fn describe(forgotten: &ForgetInfo) -> String {
         "{group} {forgets} {kind} in {topics}\nwaiting for this type: {} in {}, of {} in all\nevents of this \
          type, including future ones, {will} be acknowledged unhandled; other events {will} be delivered\n\
          unfinished jobs of this type {will} lose their steps, and requests {will} get no reply\n\
-         if the service handles the type in another version or topic, they {will} become dead letters instead",
+         if the service handles the type in another version or topic, they {will} become dead letters or pause stateful keys instead",
         count_noun(*waiting_events, "event"),
         count_noun(*waiting_keys, "key"),
         count_noun(*lag, "unsettled event"),

@@ -10,6 +10,9 @@ use tidings_command::output::{Output, count_noun};
 
 use crate::command::side_effects::side_effects_text;
 
+/// The target that selects events instead of a position.
+const MISSED: &str = "missed";
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Name of the service
@@ -19,7 +22,7 @@ pub(crate) struct Args {
     #[arg(long, required_unless_present = "reset_state")]
     topic: Option<String>,
     /// start, end, an offset, a time (2026-01-02T03:04:05Z) or an age (10m, 7d); times refer to
-    /// when events were stored
+    /// when events were stored. `missed` delivers only the events that arrived before their handler
     #[arg(long, required_unless_present = "reset_state")]
     to: Option<String>,
     /// Rewind a stateful service but keep its state; events are applied to it a second time
@@ -28,6 +31,9 @@ pub(crate) struct Args {
     /// Delete a stateful service's state, timers and dead letters, and redeliver every retained event in its topics
     #[arg(long, conflicts_with_all = ["topic", "to", "keep_state"])]
     reset_state: bool,
+    /// Reset the state even though its topics have lost events, whose effects the new state will lack
+    #[arg(long, conflicts_with_all = ["topic", "to"])]
+    accept_gap: bool,
     /// Let previously handled events emit again; other services then receive those events a second time
     #[arg(long)]
     emit_again: bool,
@@ -42,22 +48,41 @@ pub(crate) struct Args {
 impl Args {
     /// Whether the seek has the same effect in whichever cell is asked.
     pub(super) fn covers_all_cells(&self) -> bool {
-        !self.this_cell && self.to.as_ref().is_some_and(|to| to.parse::<u64>().is_err())
+        !self.this_cell
+            && self.to.as_ref().is_some_and(|to| to != MISSED && to.parse::<u64>().is_err())
     }
 }
 
 pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Result<(), CliError> {
-    let Args { group, topic, to, keep_state, reset_state, emit_again, this_cell, dry_run } = args;
+    let Args {
+        group,
+        topic,
+        to,
+        keep_state,
+        reset_state,
+        accept_gap,
+        emit_again,
+        this_cell,
+        dry_run,
+    } = args;
     if reset_state {
-        let body = ResetRequest { emit_again, dry_run };
+        let body = ResetRequest { emit_again, accept_gap, dry_run };
         let reset = client.call(ResetState::request(&group, &body)).await?;
         output.one(&reset, |reset| describe_reset(&group, reset, emit_again))?;
+        if reset.has_gap && !accept_gap {
+            output.hint("the rebuilt state may lack events, so the reset requires --accept-gap");
+        }
     } else {
         let (topic, to) = topic.zip(to).expect("both are required without --reset-state");
+        let is_missed = to == MISSED;
         let to = to.parse().map_or(SeekPosition::Word(to), SeekPosition::Offset);
         let body = SeekRequest { topic, to, keep_state, emit_again, this_cell, dry_run };
         let sought = client.call(Seek::request(&group, &body)).await?;
-        output.one(&sought, |sought| describe_seek(&group, sought, emit_again))?;
+        if is_missed {
+            output.one(&sought, |sought| describe_missed(&group, sought))?;
+        } else {
+            output.one(&sought, |sought| describe_seek(&group, sought, emit_again))?;
+        }
     }
     output.next(&[&format!("tidings service show {group}")]);
     Ok(())
@@ -123,6 +148,21 @@ fn describe_cancelled(n_cancelled: u64, n_forgotten: u64, will: &str) -> String 
         let events = count_noun(n_forgotten, "old event");
         text.push_str(&format!("\n{events} {will} run even if cancelled, because the service has forgotten their outcomes"));
     }
+    text
+}
+
+fn describe_missed(group: &str, seek: &SeekInfo) -> String {
+    let SeekInfo { topic, redelivers, dry_run, cell, .. } = seek;
+    let mut text = if *redelivers == 0 {
+        format!("{group} has no missed events of {topic}")
+    } else {
+        let will = if *dry_run { "would" } else { "will" };
+        let events = count_noun(*redelivers, "missed event");
+        format!(
+            "{group} {will} get {events} of {topic}; those whose key has moved on {will} become dead letters"
+        )
+    };
+    text.extend(cell.map(only_in));
     text
 }
 

@@ -46,7 +46,7 @@ pub(crate) enum Command {
     Rm {
         #[command(flatten)]
         of: TypeOnTopic,
-        /// Remove only the schemas owned by this service or credential
+        /// The service or credential that owns the schemas, or '*' for all; required if the type has several owners
         #[arg(long)]
         owner: Option<String>,
         /// Keep each owner's newest version, for example after a deploy
@@ -184,9 +184,13 @@ async fn put(
     }
     let mut schemas =
         topic.types.iter().filter(|it| it.event_type == of.event_type).flat_map(|it| &it.schemas);
-    if schemas.any(|it| it.is_enforced && !it.is_newest) {
-        let remove =
-            format!("tidings schema rm {} {} --keep-newest", of.topic, shell_quote(&of.event_type));
+    if let Some(earlier) = schemas.find(|schema| schema.is_enforced && !schema.is_newest) {
+        let remove = format!(
+            "tidings schema rm {} {} --keep-newest --owner {}",
+            of.topic,
+            shell_quote(&of.event_type),
+            shell_quote(&earlier.owner)
+        );
         output.hint("earlier versions still accept events, until they are removed");
         output.next(&["tidings schema check", &remove]);
     } else {

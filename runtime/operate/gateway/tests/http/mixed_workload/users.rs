@@ -187,7 +187,7 @@ impl Users<'_> {
     async fn reset_view(&self) {
         let edit = format!("PUT /v1/services/view/state?key={}", self.cluster.pick(&KEYS));
         self.cluster.ok(&edit, json!({"state": ["corrupt"]})).await;
-        self.cluster.ok("POST /v1/services/view/state/reset", json!({})).await;
+        self.cluster.ok("POST /v1/services/view/state/reset", json!({"accept_gap": true})).await;
     }
 
     async fn pause_ledger(&self) {
@@ -219,7 +219,8 @@ impl Users<'_> {
 }
 
 pub(super) async fn erase(cluster: &Cluster, key: &str) {
-    let mut request = json!({"keys": [key], "discard_unhandled": true, "wipe_now": true});
+    let mut request =
+        json!({"keys": [key], "topics": ["*"], "discard_unhandled": true, "wipe_now": true});
     loop {
         request["cursor"] = cluster.ok("POST /v1/erasures", request.clone()).await["cursor"].take();
         if request["cursor"].is_null() {

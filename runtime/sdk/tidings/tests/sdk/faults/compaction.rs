@@ -77,7 +77,7 @@ async fn replay_of_a_compacted_topic_gets_the_newest_event_of_each_key() {
     };
     assert_eq!((n_missing(&lister).await, n_missing(&broken).await), (198, 198));
     for dry_run in [true, false] {
-        let request = ResetRequest { dry_run, ..ResetRequest::default() };
+        let request = ResetRequest { dry_run, accept_gap: true, ..ResetRequest::default() };
         let reset = node.admin().seeks().reset_state(&lister, request).await.unwrap();
         assert_eq!((reset.topics[0].delivers, reset.topics[0].missing), (2, 198));
         let to = SeekTo::Offset(Offset::new(150));

@@ -16,7 +16,8 @@ use super::{
 };
 
 fn of_ann() -> EraseRequest {
-    EraseRequest { keys: vec!["ann".to_owned()], ..EraseRequest::default() }
+    let topics = Some(vec!["*".to_owned()]);
+    EraseRequest { keys: vec!["ann".to_owned()], topics, ..EraseRequest::default() }
 }
 
 fn discarding() -> EraseRequest {
@@ -85,8 +86,8 @@ async fn only_the_chosen_key_is_erased_in_the_chosen_places() {
     let refused = erase(node.admin(), misspelled).await;
     assert!(matches!(refused, Err(EraseError::Find(FindError::NotFound { .. }))), "{refused:?}");
 
-    let erased =
-        erase(node.admin(), EraseRequest { services: Some(vec!["acc*".into()]), ..of_ann() }).await;
+    let of_service = EraseRequest { services: Some(vec!["acc*".into()]), topics: None, ..of_ann() };
+    let erased = erase(node.admin(), of_service).await;
     assert_eq!(erased.unwrap().searched, 4, "it reads the rows of both keys, and no settled event");
     assert_eq!(found(&node, "ann").await, ["1 events counts"]);
     assert_eq!((totals(&node).await.n_timers, node.dead_letters().await.len()), (1, 1));
@@ -106,11 +107,13 @@ async fn only_the_chosen_key_is_erased_in_the_chosen_places() {
     assert_eq!(found(&node, "bob").await, FILLED);
 }
 
-/// An empty list must not be taken for a missing list, which selects everything.
 #[tokio::test(start_paused = true)]
-async fn an_empty_list_of_places_is_refused() {
+async fn a_missing_or_empty_list_of_places_is_refused() {
     let node = accounts().start().await;
     fill(&node, "ann").await;
+    let unscoped = erase(node.admin(), EraseRequest { topics: None, ..of_ann() }).await;
+    let (topics, services) = ("commands, counts".to_owned(), "accounts".to_owned());
+    assert_eq!(unscoped.unwrap_err(), EraseError::NoScope { topics, services });
     for (body, field) in [
         (r#"{"keys": ["ann"], "topics": []}"#, "topics"),
         (r#"{"keys": ["ann"], "services": []}"#, "services"),

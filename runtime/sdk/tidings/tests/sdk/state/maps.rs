@@ -334,7 +334,11 @@ async fn entries_survive_a_crash_and_end_with_an_erasure() {
     let node = sellers().start_on(node.crash().await).await;
     assert_eq!(run(node.publisher(), &[told([Step::Get(2), Step::Len])]).await, ["b", "2"]);
 
-    let mut request = EraseRequest { keys: vec!["ann".to_owned()], ..EraseRequest::default() };
+    let mut request = EraseRequest {
+        keys: vec!["ann".to_owned()],
+        topics: Some(vec!["*".to_owned()]),
+        ..EraseRequest::default()
+    };
     while let Some(cursor) =
         node.admin().erasures().erase(request.clone(), None).await.unwrap().cursor
     {

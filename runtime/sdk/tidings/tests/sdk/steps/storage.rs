@@ -131,10 +131,39 @@ async fn an_erasure_removes_the_results_of_finished_jobs_and_dead_letters() {
         let job_bytes = disk_bytes(&node).await;
         node.publish(order("bob", 1)).await;
         node.wait_until_settled("shop").await;
-        let request = EraseRequest { keys: vec!["ann".to_owned()], ..EraseRequest::default() };
+        let request = EraseRequest {
+            keys: vec!["ann".to_owned()],
+            topics: Some(vec!["*".to_owned()]),
+            ..EraseRequest::default()
+        };
         let erased = node.admin().erasures().erase(request, None).await.unwrap();
         assert!(erased.found.iter().any(|it| it.kind.to_string() == "steps" && it.count == 1));
         assert_eq!(disk_bytes(&node).await, job_bytes);
         assert_eq!(shown(&node, 1).await[0], ticket());
+    }
+}
+
+/// The history of a removed topic has no name to select it by, which must not put it into every scope.
+#[tokio::test(start_paused = true)]
+async fn an_erasure_in_another_topic_spares_the_history_of_a_removed_one() {
+    let Settled { node, .. } = Settled::after(TRIP).await;
+    let node = TestNode::builder().start_on(node.stop().await).await;
+    let [orders, customers] = ["orders", "customers"].map(|name| TopicName::new(name).unwrap());
+    let group = GroupName::new("shop").unwrap();
+    node.admin().groups().unsubscribe(&group, &orders, false).await.unwrap();
+    node.admin().topics().remove(&orders, false).await.unwrap();
+    node.admin().topics().create(customers, None).await.unwrap();
+    for (topics, services, is_kept) in
+        [(Some("customers"), None, true), (None, Some("shop"), false)]
+    {
+        let list = |name: Option<&str>| name.map(|name| vec![name.to_owned()]);
+        let request = EraseRequest {
+            keys: vec!["ann".to_owned()],
+            topics: list(topics),
+            services: list(services),
+            ..EraseRequest::default()
+        };
+        node.admin().erasures().erase(request, None).await.unwrap();
+        assert_eq!(disk_bytes(&node).await > 0, is_kept);
     }
 }

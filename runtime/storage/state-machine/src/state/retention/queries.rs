@@ -7,12 +7,14 @@
 use std::collections::{BTreeMap, BinaryHeap};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tidings_types::cell::SENDER_GROUP;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::{LogIndex, Offset};
-use tidings_types::retention::{Retention, TopicRetention};
+use tidings_types::retention::{ABANDONED_COPY_WAIT, Retention, TopicRetention};
 use tidings_types::seam::millis;
+use tidings_types::version::ClusterVersion;
 
 use crate::state::StateMachine;
 use crate::state::groups::table::Group;
@@ -46,6 +48,8 @@ pub struct HeldBack {
 struct Trimming<'a> {
     id: TopicId,
     topic: &'a Topic,
+    /// The settings that apply to the topic.
+    own: TopicRetention,
     n_expired: usize,
     /// The spans that no group needs.
     n_settled: usize,
@@ -56,11 +60,12 @@ impl<'a> Trimming<'a> {
     fn new(
         id: TopicId,
         topic: &'a Topic,
+        own: TopicRetention,
         floors: &Floors,
         retention: &Retention,
         now_ms: u64,
     ) -> Self {
-        let Topic { spans, retention: own, .. } = topic;
+        let spans = &topic.spans;
         let age_ms = millis(own.age_in(retention));
         let n_old = spans.n_older(age_ms, now_ms);
         let is_surplus = |n_spans: &usize| {
@@ -68,7 +73,7 @@ impl<'a> Trimming<'a> {
         };
         let n_surplus = (1..=spans.list().len()).take_while(is_surplus).count();
         let n_settled = spans.n_before(floors.get(&id).map_or(topic.end, |&(floor, _)| floor));
-        Self { id, topic, n_expired: n_old.max(n_surplus).min(n_settled), n_settled }
+        Self { id, topic, own, n_expired: n_old.max(n_surplus).min(n_settled), n_settled }
     }
 
     /// Bytes of the settled spans that would be kept.
@@ -95,11 +100,11 @@ fn keep_fired_timers(topics: &mut [Trimming<'_>], group: &Group, timer_topic: To
         let Some(input) = index_of(id).and_then(|idx| topics.get(idx)) else { continue };
         if let Some(span) = input.topic.spans.list().get(input.n_expired) {
             oldest_ms = oldest_ms.min(span.oldest_ms);
-            has_own_limits |= !input.topic.retention.quotas_bytes();
+            has_own_limits |= !input.own.quotas_bytes();
         }
     }
     let Some(timers) = index_of(timer_topic).and_then(|idx| topics.get_mut(idx)) else { return };
-    if !timers.topic.retention.quotas_bytes() {
+    if !timers.own.quotas_bytes() {
         return;
     }
     let n_unneeded = timers.topic.spans.list().partition_point(|span| span.newest_ms < oldest_ms);
@@ -112,7 +117,7 @@ fn keep_fired_timers(topics: &mut [Trimming<'_>], group: &Group, timer_topic: To
 
 /// Lets the largest topic lose a span, for as long as all topics together keep `limit` bytes.
 fn quota_bytes(topics: &mut [Trimming<'_>], limit: u64) {
-    let sharing = topics.iter().enumerate().filter(|(_, it)| it.topic.retention.quotas_bytes());
+    let sharing = topics.iter().enumerate().filter(|(_, it)| it.own.quotas_bytes());
     let mut by_size: BinaryHeap<_> = sharing.map(|(idx, it)| (it.settled_bytes(), idx)).collect();
     let mut all_bytes: u64 = by_size.iter().map(|&(n_bytes, _)| n_bytes).sum();
     while let Some((n_bytes, idx)) = by_size.pop().filter(|_| all_bytes > limit) {
@@ -245,7 +250,9 @@ impl RetentionQueries<'_> {
             .state
             .topics
             .iter()
-            .map(|(id, topic)| Trimming::new(id, topic, floors, retention, now_ms))
+            .map(|(id, topic)| {
+                Trimming::new(id, topic, self.settings(topic), floors, retention, now_ms)
+            })
             .collect();
         for group in self.state.groups.values() {
             // A group that asks cannot be reset.
@@ -261,29 +268,42 @@ impl RetentionQueries<'_> {
         topics.iter().filter_map(Trimming::expired).collect()
     }
 
+    fn settings(self, topic: &Topic) -> TopicRetention {
+        if self.state.version < ClusterVersion::SECOND {
+            return topic.retention;
+        }
+        topic.retention.for_topic(&topic.name)
+    }
+
+    /// How long an event waits for a group without members. `None` if it waits until an operator decides, which is the
+    /// rule: only the copy of a broadcast service ends without anyone removing it.
+    fn wait_for_members(self, group: &Group, retention: &Retention) -> Option<Duration> {
+        if group.is_paused {
+            return None;
+        }
+        if self.state.version < ClusterVersion::SECOND {
+            let is_kept = group.state.is_some() || group.name.as_str() == SENDER_GROUP;
+            return if is_kept { None } else { Some(retention.idle_service) };
+        }
+        group.name.owner().and(Some(ABANDONED_COPY_WAIT))
+    }
+
     /// The ack floors that retention must respect. It leaves out the topics that drop unsettled events, and the events
     /// that have waited too long for a member. The time for which a group has rested before an event does not count.
-    ///
-    /// A stateful group keeps all its events, because its state would be wrong for ever without one. So does a
-    /// paused group, whose events an operator wants to wait.
     fn floors(self, retention: &Retention, now_ms: u64) -> Floors {
         let mut floors = Floors::new();
-        let wait_ms = millis(retention.idle_service);
         for (&id, group) in &self.state.groups {
-            let is_over = |since_ms: u64| since_ms.saturating_add(wait_ms) <= now_ms;
-            // The events of a cell's sender may be meant for the state in another cell.
-            let is_sender = group.name.as_str() == SENDER_GROUP;
-            let is_idle = group.state.is_none()
-                && !is_sender
-                && !group.is_paused
-                && self.idle_since_ms(id).is_some_and(is_over);
+            let is_over = |&wait_ms: &u64| {
+                self.idle_since_ms(id).is_some_and(|since| since.saturating_add(wait_ms) <= now_ms)
+            };
+            let ended_wait_ms = self.wait_for_members(group, retention).map(millis).filter(is_over);
             let keeps =
                 |topic: &&Topic| !topic.retention.drops || group.name.is_timer_topic(&topic.name);
             for (&topic, subscription) in &group.subscriptions {
                 let Some(Topic { spans, .. }) = self.state.topics.get(topic).filter(keeps) else {
                     continue;
                 };
-                let n_given_up = if is_idle { spans.n_older(wait_ms, now_ms) } else { 0 };
+                let n_given_up = ended_wait_ms.map_or(0, |wait_ms| spans.n_older(wait_ms, now_ms));
                 let given_up = spans.list().iter().take(n_given_up).map(|span| span.end);
                 let own = (given_up.fold(subscription.cursor().floor(), Offset::max), id);
                 floors.entry(topic).and_modify(|lowest| *lowest = own.min(*lowest)).or_insert(own);

@@ -12,7 +12,10 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{LogIndex, Offset};
-use tidings_types::retention::{EventsSize, FOREVER, Retention, TopicRetention};
+use tidings_types::retention::{
+    ABANDONED_COPY_WAIT, EventsSize, FOREVER, Retention, TopicRetention,
+};
+use tidings_types::version::ClusterVersion;
 
 use crate::naive_test::records;
 use crate::state::StateMachine;
@@ -155,7 +158,7 @@ fn topic_with_settings_does_not_share_bytes() {
     assert_eq!(state.topic(OTHER).unwrap().n_bytes, 5 * SECTION_BYTES);
 }
 
-/// A group loses events only if it has been idle for long, or if the topic drops them.
+/// At cluster version 1, a group loses events only if it has been idle for long, or if the topic drops them.
 #[test]
 fn unsettled_events_are_deleted_only_by_policy() {
     let mut state = two_topics();
@@ -233,6 +236,39 @@ fn a_pause_keeps_events_and_the_wait_starts_anew_after_a_resume_or_a_seek() {
         assert_eq!(start_after(&mut state, 39), 0);
     }
     assert_eq!(start_after(&mut state, 1), 10);
+}
+
+fn at_second_version() -> StateMachine {
+    let mut state = StateMachine::new();
+    command(&mut state, Command::RaiseVersion(ClusterVersion::SECOND)).unwrap();
+    state
+}
+
+/// The command still has the idle time of an earlier release, which must not count.
+#[test]
+fn a_stopped_service_keeps_its_events_and_an_abandoned_copy_does_not() {
+    let week = ABANDONED_COPY_WAIT.as_secs();
+    for (name, expected) in [("nightly", [0, 0, 0]), ("cache.d00000000000000a1", [0, 10, 10])] {
+        let mut state = at_second_version();
+        create_group(&mut state, name, &names("topic", 1)).unwrap();
+        publish(&mut state, TOPIC, 10);
+        assert_eq!([week - 1, 1, 52 * week].map(|wait| start_after(&mut state, wait)), expected);
+    }
+}
+
+#[test]
+fn rejected_messages_stay_until_an_operator_sets_a_limit() {
+    for (mut state, expected) in [(StateMachine::new(), 10), (at_second_version(), 0)] {
+        let name = TopicName::new("bridge.in.refused").unwrap();
+        command(&mut state, Command::CreateTopic { name, creator: None }).unwrap();
+        publish(&mut state, TOPIC, 10);
+        trim(&mut state, Retention { bytes: 1, ..Retention::NONE });
+        assert_eq!(starts(&state), [expected]);
+        let age = Some(Duration::ZERO);
+        set(&mut state, TOPIC, TopicRetention { age, ..TopicRetention::default() });
+        trim(&mut state, Retention::FOREVER);
+        assert_eq!(starts(&state), [10]);
+    }
 }
 
 /// The setting is refused for a timer topic, but the topic can be older than its group.
