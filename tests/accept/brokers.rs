@@ -17,6 +17,7 @@ mod channels;
 mod erase;
 mod fixtures;
 mod formats;
+mod identity;
 mod kafka_cluster;
 mod kafka_streams;
 mod launcher;

@@ -4,12 +4,16 @@ use crate::brokers::any_cell::assert_any_cell_answers;
 use crate::brokers::bridges::assert_kills_lose_nothing;
 use crate::brokers::cells::assert_events_count_once_in_their_owner;
 use crate::brokers::channels::assert_contract_holds;
+use crate::brokers::identity::{
+    assert_guessed_keys_change_no_state, assert_only_identical_records_share_an_id,
+};
 use crate::brokers::moves::{assert_cluster_splits_and_joins, assert_move_carries_everything};
 use crate::brokers::restored_cells::{
     assert_lost_tail_is_repeated, assert_restored_cell_does_not_pay_twice,
 };
 use crate::brokers::server::{Broker, Kind};
 use crate::harness::*;
+use crate::languages::deployment::Language;
 use crate::verify::n_faults;
 
 #[test]
@@ -22,6 +26,18 @@ fn bridges_lose_nothing_at_kafka() {
 #[ignore = "broker"]
 fn bridges_lose_nothing_at_nats() {
     assert_kills_lose_nothing(Kind::Nats);
+}
+
+#[test]
+#[ignore = "broker"]
+fn guessed_keys_change_no_state_in_python() {
+    assert_guessed_keys_change_no_state(Language::Python);
+}
+
+#[test]
+#[ignore = "broker"]
+fn only_identical_records_share_an_id() {
+    assert_only_identical_records_share_an_id();
 }
 
 #[test]

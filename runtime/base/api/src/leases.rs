@@ -154,6 +154,10 @@ pub struct LeasedEventInfo<'a> {
     /// The service's original name, if it has been renamed. Workflows derive idempotency keys from it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub original_service: Option<String>,
+    /// For a workflow's start event: who may read the run's result. Store it as the run's `caller`. It is empty for
+    /// operators, whose requests may join any run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub caller: Option<String>,
     /// Whether the publisher asked this service for a reply. Absent if false, in which case any reply is dropped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wants_reply: bool,
@@ -175,6 +179,12 @@ pub struct LeasedEventInfo<'a> {
     /// Absent if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_last_attempt: bool,
+    /// For a stateful service: present if a bridge has taken the key from a message, and nothing has confirmed it. If
+    /// the event's type has a key field, run the handler only if both are equal. Otherwise run it only for `producer`
+    /// (a Kafka key or `partitionkey`), and not for `address` (a subject or routing key). If it must not run, report
+    /// `undecodable`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unchecked_key: Option<&'a str>,
     #[serde(flatten)]
     pub event: EventInfo,
 }
@@ -380,11 +390,11 @@ pub enum OutcomeKind {
     Skip,
     /// A failed attempt whose handler took too long.
     Timeout,
-    /// The handler cannot decode the data. The event is dead-lettered immediately, or pauses its key with `pause_key`.
-    /// A tombstone is skipped.
+    /// The handler cannot decode the data. The event immediately pauses its key or is dead-lettered, as
+    /// `on_max_attempts` says. A tombstone is skipped.
     Undecodable,
-    /// The handler's state, emitted event or reply cannot be stored. The event is dead-lettered immediately, or pauses
-    /// its key with `pause_key`.
+    /// The handler's state, emitted event or reply cannot be stored. The event immediately pauses its key or is
+    /// dead-lettered, as `on_max_attempts` says.
     Unstorable,
     /// The key waits for a version that can read its state.
     UnreadableState,

@@ -11,6 +11,26 @@ pub const KEY_SEPARATOR: char = '/';
 /// Fields of one key.
 pub const KEY_FIELDS_MAX: usize = 8;
 
+/// The origin of a key that a bridge has taken from a message, without a setting or a schema that confirms it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UncheckedKey {
+    /// A subject or a routing key. Unrelated events often share it.
+    Address,
+    /// The producer has set it as a key: a Kafka key, or the attribute `partitionkey`.
+    Producer,
+}
+
+impl UncheckedKey {
+    /// Whether a stateful handler may run on an event with this key. `declared` is the key that the event's type takes
+    /// from its payload, if any.
+    pub fn fits(self, key: &[u8], declared: Option<&str>) -> bool {
+        match declared {
+            Some(declared) if !declared.is_empty() => declared.as_bytes() == key,
+            _ => self == Self::Producer,
+        }
+    }
+}
+
 /// Hash of an event's key, or of its id if it has no key.
 pub fn key_hash(key: &[u8], id: &str) -> u64 {
     if key.is_empty() { xxh3_64(id.as_bytes()) } else { xxh3_64(key) }

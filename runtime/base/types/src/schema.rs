@@ -107,6 +107,7 @@ pub struct TopicReader {
     /// The types that it names for this topic.
     pub types: BTreeSet<String>,
     pub takes_every_type: bool,
+    pub is_stateful: bool,
 }
 
 impl TopicReader {

@@ -4,6 +4,8 @@
 //! chooses the node that reads.
 
 // In reading order.
+mod keys;
+
 pub(crate) mod failure;
 
 mod registry;
@@ -37,8 +39,9 @@ use crate::inbound::appender::Appender;
 use crate::inbound::copied_types::CopiedTypes;
 use crate::inbound::decoder::Decoder;
 use crate::inbound::failure::Failure;
-use crate::inbound::publishing::publish;
+use crate::inbound::publishing::Publishing;
 use crate::inbound::task::{copy_task, prepare_retry};
+use crate::record_ids::RecordIds;
 use crate::turns::take_turn;
 
 /// The task that copies messages.
@@ -77,7 +80,10 @@ async fn copy_for_ever<R: Reader>(bridge: &Bridge, node: &NodeHandle, types: &Co
     loop {
         bridge.status.wait_until(false).await;
         let ended = copy::<R>(bridge, node, types, &mut backoff).await;
-        prepare_retry(bridge, ended, &mut backoff, || {}).await;
+        match ended {
+            Err(Failure::Key(held)) => held.wait(bridge, node).await,
+            ended => prepare_retry(bridge, ended, &mut backoff, || {}).await,
+        }
         bridge.status.set_lag(None);
     }
 }
@@ -102,9 +108,11 @@ async fn copy<R: Reader>(
     let mut decoder = Decoder::new::<R>(bridge)?;
     let resume = appender.as_mut().map(Appender::resume);
     let mut reader = Box::pin(R::connect(bridge, resume, backoff.has_failed())).await?;
-    let keeps_messages = reader.keeps_messages();
+    let broker_keeps_messages = reader.keeps_messages();
+    let ids = RecordIds::default();
+    let mut publishing = Publishing { bridge, node, topic, types, ids, broker_keeps_messages };
     if let Some(appender) = &mut appender {
-        appender.broker_keeps_messages = keeps_messages;
+        appender.broker_keeps_messages = broker_keeps_messages;
         appender.append(&[], &mut decoder, Vec::new()).await?;
     }
     info!(bridge = bridge.name, from = bridge.config.read, "bridge connected");
@@ -120,10 +128,7 @@ async fn copy<R: Reader>(
             Some(appender) => {
                 appender.append(&messages, &mut decoder, reader.extents().await?).await?
             }
-            None => {
-                publish::<R>(bridge, node, topic, types, &mut decoder, &messages, keeps_messages)
-                    .await?
-            }
+            None => publishing.publish::<R>(&mut decoder, &messages).await?,
         }
         if !messages.is_empty() {
             reader.acknowledge(receipts).await?;

@@ -67,6 +67,9 @@ mod landmarks;
 mod source_offsets;
 
 #[cfg(feature = "_client")]
+mod record_ids;
+
+#[cfg(feature = "_client")]
 mod broker;
 
 #[cfg(feature = "_client")]

@@ -50,8 +50,8 @@ pub(crate) struct Message {
     pub(crate) key: String,
     /// When the broker stored it, in milliseconds since 1970.
     pub(crate) time_ms: u64,
-    /// Whether `time_ms` is only the time of reading, because the broker does not say when it stored the message.
-    pub(crate) is_time_unknown: bool,
+    /// Whether `time_ms` is a property that the sender has set, so that a resend has the same time.
+    pub(crate) has_sender_time: bool,
     pub(crate) headers: Vec<Header>,
     pub(crate) payload: Bytes,
     /// Whether the broker has delivered the message before, so that it may have been copied before.
@@ -106,8 +106,19 @@ pub(crate) struct Overrides {
     pub(crate) duplicate_check: Option<DuplicateCheck>,
 }
 
+/// Who has chosen the ID of a received event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IdSource {
+    /// Nobody, so the ID is the message's position.
+    Position,
+    /// tidings wrote the message. Repeated work keeps its IDs even if its content differs.
+    Tidings,
+    /// Another program, which may have used the ID for a different record too.
+    Producer,
+}
+
 /// An event that a message has brought. [`NewEvent`] borrows from it.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Received {
     /// As in [`Message::position`].
     pub(crate) position: String,
@@ -115,6 +126,9 @@ pub(crate) struct Received {
     pub(crate) fields: Fields,
     /// Whether the key is the subject, key or routing key of the message. It need not agree with the payload.
     pub(crate) has_key_of_broker: bool,
+    /// Whether the key is a subject or a routing key that no attribute or setting names as the key.
+    pub(crate) is_key_an_address: bool,
+    pub(crate) id_source: IdSource,
     /// As in [`Message::time_ms`].
     time_ms: u64,
     duplicate_check: DuplicateCheck,
@@ -139,7 +153,8 @@ impl Received {
             Err(error) => return vec![Self::refused(message, error.to_string())],
         };
         let own_id = message.id.as_ref().filter(|id| !id.is_empty());
-        let id = overrides.id.as_ref().or(own_id).unwrap_or(&message.position);
+        let given_id = overrides.id.as_ref().or(own_id);
+        let id = given_id.unwrap_or(&message.position);
         let time = overrides.time_ms.map(time_text);
         let is_batch = events.len() > 1;
         if is_batch && let Err(error) = check_batch(events.len(), id.len() + message.key.len()) {
@@ -155,9 +170,19 @@ impl Received {
                     event.set(name, value);
                 }
             }
+            let id_source = if given_id.is_none() && event.attribute(ID).is_none() {
+                IdSource::Position
+            } else if message.lineage == Lineage::Original {
+                IdSource::Tidings
+            } else {
+                IdSource::Producer
+            };
+            let is_key_an_address =
+                binding.key_header != Some(headers::KAFKA_KEY) && event.attribute(KEY).is_none();
             event.set_default(ID, &if is_batch { format!("{id}:{number}") } else { id.to_owned() });
             complete(&mut event, message, binding, defaults);
-            let mut received = Self::new(message, event.into_fields());
+            let mut received = Self::new(message, event.into_fields(), id_source);
+            received.is_key_an_address = is_key_an_address;
             if let Some(check) = overrides.duplicate_check {
                 received.duplicate_check = check;
             }
@@ -185,16 +210,20 @@ impl Received {
         }
     }
 
-    fn new(message: &Message, fields: Fields) -> Self {
-        let is_time_unknown = message.is_time_unknown && fields.time_ms.is_none();
+    fn new(message: &Message, fields: Fields, id_source: IdSource) -> Self {
+        // A broker gives a resent message a new time.
+        let is_time_stable =
+            id_source == IdSource::Position || message.has_sender_time || fields.time_ms.is_some();
         let duplicate_check =
-            if is_time_unknown { DuplicateCheck::Content } else { DuplicateCheck::ContentAndTime };
+            if is_time_stable { DuplicateCheck::ContentAndTime } else { DuplicateCheck::Content };
         Self {
             position: message.position.clone(),
             error: message.error.clone(),
             duplicate_check,
             time_ms: message.time_ms,
             has_key_of_broker: !message.key.is_empty() && fields.key == message.key,
+            is_key_an_address: false,
+            id_source,
             fields,
         }
     }
@@ -207,13 +236,18 @@ impl Received {
         for (name, value) in &message.headers {
             headers::put(&mut fields.headers, name, value);
         }
-        Self { error: Some(reason), ..Self::new(message, fields) }
+        Self { error: Some(reason), ..Self::new(message, fields, IdSource::Position) }
     }
 
     /// Keeps the message from becoming an event. The first reason counts.
     #[cfg(feature = "_client")]
     pub(crate) fn refuse(&mut self, reason: String) {
         self.error.get_or_insert(reason);
+    }
+
+    #[cfg(feature = "_client")]
+    pub(crate) const fn is_refused(&self) -> bool {
+        self.error.is_some()
     }
 
     /// Fails with the reason if the message cannot become an event.
@@ -301,7 +335,7 @@ pub(crate) fn pass(message: &Message, binding: &Binding) -> Message {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use tidings_cloudevents::json;
     use tidings_types::id::{ProducerId, Sequence, TopicId};
     use tidings_types::layout::records::{Event, Records, RecordsBuilder};
@@ -313,7 +347,7 @@ mod tests {
     const KAFKA: Binding = Binding::KAFKA;
     const DEFAULTS: Defaults<'static> = Defaults { kind: "orders.v1", source: "bridge.in" };
 
-    pub(super) fn stored(event: &NewEvent<'_>) -> Event {
+    pub(crate) fn stored(event: &NewEvent<'_>) -> Event {
         let mut builder = RecordsBuilder::with_capacity(0);
         builder.push(event);
         let records = builder.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));
@@ -444,17 +478,18 @@ mod tests {
         assert_eq!(Received::one(&known, &NATS, DEFAULTS).event().id, "m1");
     }
 
-    /// The time of reading differs each time, so it must not be compared. Every other time must be.
+    /// The broker's time differs for each resend, so it must not be compared. The sender's time must be.
     #[test]
-    fn only_a_time_of_the_message_tells_duplicates_apart() {
-        let check = |is_time_unknown, time: &str| {
+    fn only_a_time_of_the_sender_tells_duplicates_apart() {
+        let check = |has_sender_time, time: &str| {
             let headers = vec![("ce_time".to_owned(), time.to_owned())];
-            let message = Message { is_time_unknown, headers, ..Message::default() };
+            let id = Some("m1".to_owned());
+            let message = Message { id, has_sender_time, headers, ..Message::default() };
             Received::one(&message, &KAFKA, DEFAULTS).duplicate_check()
         };
-        assert_eq!(check(false, "no time"), DuplicateCheck::ContentAndTime);
-        assert_eq!(check(true, "2026-01-02T03:04:05Z"), DuplicateCheck::ContentAndTime);
-        assert_eq!(check(true, "no time"), DuplicateCheck::Content);
+        assert_eq!(check(true, "no time"), DuplicateCheck::ContentAndTime);
+        assert_eq!(check(false, "2026-01-02T03:04:05Z"), DuplicateCheck::ContentAndTime);
+        assert_eq!(check(false, "no time"), DuplicateCheck::Content);
     }
 
     #[test]

@@ -59,7 +59,8 @@ struct SourceOffset {
     landmarks: Landmarks,
     /// The offset of a message whose events need several commits, and the number of them that are stored.
     partly_stored: Option<(u64, usize)>,
-    /// The time up to which messages are repeats after a rewind.
+    /// The time up to which messages are repeats after a rewind. It stays present from the first rewind on, and is 0
+    /// while no message is known by its time.
     known_through_ms: Option<u64>,
 }
 
@@ -224,8 +225,14 @@ impl SourceOffsets {
     pub(crate) fn has_read(&self, message: &Message) -> bool {
         self.by_partition.get(&message.at.partition).is_some_and(|source_offset| {
             message.at.offset.get() < source_offset.next
-                || Some(message.time_ms) <= source_offset.known_through_ms
+                || source_offset.known_through_ms.is_some_and(|ms| ms > 0 && message.time_ms <= ms)
         })
+    }
+
+    /// Whether the broker has ever reused offsets of this message's partition.
+    pub(crate) fn is_rewound(&self, message: &Message) -> bool {
+        let source_offset = self.by_partition.get(&message.at.partition);
+        source_offset.is_some_and(|source_offset| source_offset.known_through_ms.is_some())
     }
 
     /// The number of events that are stored of a message which the source offset has not passed.
@@ -253,7 +260,9 @@ impl SourceOffsets {
                 None => source_offset.landmarks.thin_out(message.at.offset.get()),
             }
             source_offset.partly_stored = None;
-            source_offset.known_through_ms.take_if(|known_ms| message.time_ms > *known_ms);
+            if source_offset.known_through_ms.is_some_and(|known_ms| message.time_ms > known_ms) {
+                source_offset.known_through_ms = Some(0);
+            }
         }
     }
 
@@ -284,7 +293,7 @@ impl SourceOffsets {
         let SourceOffset { last, landmarks, known_through_ms, .. } =
             mem::take(self.change(partition));
         let last_ms = last.map(|it| it.time_ms).filter(|_| self.has_ordered_times);
-        let known_through_ms = known_through_ms.max(last_ms);
+        let known_through_ms = known_through_ms.max(last_ms).or(Some(0));
         *self.change(partition) =
             SourceOffset { landmarks, known_through_ms, ..SourceOffset::default() };
     }
@@ -336,11 +345,15 @@ mod tests {
     fn a_partition_with_another_history_is_read_from_its_start() {
         for (has_ordered_times, end) in [(true, 4), (true, 9), (false, 4), (false, 9)] {
             let mut source_offsets = after_five(has_ordered_times);
+            assert!(!source_offsets.is_rewound(&message(6, 100)));
             assert!(end < 5 || !source_offsets.check_history(&message(5, 200)));
             assert_eq!(source_offsets.resume(extent(1, end), None), 1);
             assert_eq!(source_offsets.take_losses().len(), 1);
             assert_eq!(source_offsets.has_read(&message(1, 90)), has_ordered_times);
             assert!(!source_offsets.has_read(&message(2, 200)));
+            source_offsets.pass(&message(2, 200));
+            let untimed = message(3, 0);
+            assert!(source_offsets.is_rewound(&untimed) && !source_offsets.has_read(&untimed));
         }
     }
 

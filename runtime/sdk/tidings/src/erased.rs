@@ -22,7 +22,7 @@ use crate::given_cx::PartOf;
 use crate::handler::{Handler, Reaction, StatefulHandler};
 #[cfg(feature = "postgres")]
 use crate::postgres::Postgres;
-use crate::received::Received;
+use crate::received::{Received, decode_for_state};
 use crate::returned::{Encoder, LazyReply, no_reply};
 use crate::state::{Stateful, format_of};
 use crate::step::run::{Encoded, encode};
@@ -211,7 +211,7 @@ pub(crate) fn erase_stateful<S: Stateful, E: Received, C: PartOf<StateCx>, R: 's
     encode: Encoder<R>,
 ) -> ErasedHandler {
     let decode: Decoder<StatefulCall> = Box::new(move |stored| {
-        let event = E::from_stored(stored)?;
+        let event = decode_for_state::<E>(stored)?;
         Ok(Box::new(move |service, state, cx| {
             let event = event.in_call(cx);
             Box::pin(async move {

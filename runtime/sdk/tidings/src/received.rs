@@ -43,10 +43,30 @@ pub trait Received: Sized + Send + 'static {
 
     fn from_stored(event: &records::Event) -> Result<Self, DecodeError>;
 
+    /// The key that its type takes from its fields. It is empty if there is none.
+    fn declared_key(&self) -> String {
+        String::new()
+    }
+
     /// Connects it with the call that gets it.
     fn in_call(self, _: &mut Cx) -> Self {
         self
     }
+}
+
+/// Decodes an event for a stateful handler or a workflow. It fails if a bridge has guessed a key that the type does not
+/// confirm, because the event could then change another key's state.
+pub(crate) fn decode_for_state<E: Received>(stored: &records::Event) -> Result<E, DecodeError> {
+    let event = E::from_stored(stored)?;
+    if let Some(unchecked) = stored.unchecked_key()
+        && !unchecked.fits(stored.key(), Some(&event.declared_key()))
+    {
+        return Err(DecodeError::new(
+            "its key comes from a bridge, and is not the key field of its type; set the bridge's `key_from`, and \
+             republish the event as docs/reference/bridges.md#keys-and-state shows",
+        ));
+    }
+    Ok(event)
 }
 
 /// A type and its earlier versions. The check of the plan finds a cycle, as a type that is named twice.
@@ -76,6 +96,10 @@ impl<E: Event> Received for E {
             Some(_) => decode_as(event.kind(), event.payload()),
             None => E::decode(event.payload()),
         }
+    }
+
+    fn declared_key(&self) -> String {
+        self.key().to_string()
     }
 }
 

@@ -139,10 +139,15 @@ fn reject_invalid(
     let error = match serde_json::from_slice::<&RawValue>(event.payload()) {
         // An event with steps has begun an activation. That reports the error itself, and can still be terminated.
         Ok(_) if delivery.has_steps() => return None,
-        Ok(_) => check(event.kind(), event.payload()).err()?,
+        Ok(_) => check(event).err()?,
         Err(error) => DecodeError::new(format_args!("a workflow's events must be JSON: {error}")),
     };
-    let result = events.mismatched(delivery, DeadReason::Undecodable, error.to_string());
+    let message = error.to_string();
+    let result = if delivery.has_steps() {
+        events.undecodable(delivery, message)
+    } else {
+        DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message, trace: None }
+    };
     worker_context.log_undecodable(delivery, &result);
     Some(result)
 }

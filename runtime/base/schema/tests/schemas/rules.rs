@@ -30,6 +30,7 @@ fn rules(schemas: &[(&str, Value)], groups: &[(&str, &[&str])]) -> TopicRules {
         group: GroupName::new(*group).unwrap(),
         types: types.iter().map(|&it| it.to_owned()).collect(),
         takes_every_type: types.is_empty(),
+        is_stateful: false,
     };
     let types = TopicTypes {
         schemas: schemas.iter().map(schema).collect(),

@@ -11,6 +11,7 @@
 //! ```
 //!
 //! In a cell, a note in parentheses can begin the publisher, and says [how the event has come there](Way).
+//! In a bridged event, the mark of an [`UncheckedKey`] can stand in place of the publisher.
 //!
 //! The publisher sets them. `HEADERS_BYTES_MAX` limits their encoded size, which also counts towards
 //! the size of the event. Events that a handler emits get [`CAUSE`] and [`SOURCE`].
@@ -22,7 +23,7 @@ use super::records::{Event, REPLY_ADDRESS_MARK};
 use crate::cell::Way;
 use crate::cell::mirror::Stamp;
 use crate::event::BadEvent;
-use crate::key::key_hash;
+use crate::key::{UncheckedKey, key_hash};
 use crate::limits::HEADERS_BYTES_MAX;
 use crate::name::GroupName;
 use crate::offset::{EventPosition, GroupEpoch, Offset};
@@ -168,6 +169,18 @@ pub fn with_publisher(encoded: &[u8], publisher: &str) -> Vec<u8> {
     [address, &PUBLISHER_MARK, &length, publisher.as_bytes(), pairs].concat()
 }
 
+/// The marks of an [`UncheckedKey`]. No client can have such a name, and releases that don't know them only show them.
+const ADDRESS_KEY: &str = "?address";
+const PRODUCER_KEY: &str = "?producer";
+
+/// Returns a bridged event's encoded headers with the mark of its [unchecked key](Event::unchecked_key).
+pub fn with_unchecked_key(encoded: &[u8], key: UncheckedKey) -> Vec<u8> {
+    match key {
+        UncheckedKey::Address => with_publisher(encoded, ADDRESS_KEY),
+        UncheckedKey::Producer => with_publisher(encoded, PRODUCER_KEY),
+    }
+}
+
 /// Begins the note of an event that a cell has got through the broker. No client can have such a name.
 ///
 /// ```text
@@ -292,7 +305,19 @@ impl Event {
 
     /// The name under which operators see its [publisher](Self::publisher).
     pub fn shown_publisher(&self) -> Option<&str> {
+        if self.unchecked_key().is_some() {
+            return None;
+        }
         self.publisher().map(|publisher| publisher.trim_start_matches(PROGRAM_PREFIX))
+    }
+
+    /// Present if a bridge has given the event a key that nothing has confirmed yet.
+    pub fn unchecked_key(&self) -> Option<UncheckedKey> {
+        match self.publisher()? {
+            ADDRESS_KEY => Some(UncheckedKey::Address),
+            PRODUCER_KEY => Some(UncheckedKey::Producer),
+            _ => None,
+        }
     }
 
     /// The reply address of the event; `None` unless it is a request.
@@ -313,9 +338,7 @@ impl Event {
 
     /// The values of its [`BROKER_KEYS`]. Messages that inherited the same attributes may differ only in these.
     pub fn broker_keys(&self) -> impl Iterator<Item = &[u8]> {
-        raw_pairs(self.headers())
-            .filter(|(name, _)| BROKER_KEYS.iter().any(|key| key.as_bytes() == *name))
-            .map(|(_, value)| value)
+        broker_keys(self.headers())
     }
 
     /// Where the original of the event is stored; `None` unless the event is a copy.
@@ -341,6 +364,13 @@ impl Event {
             || self.origin().is_some()
             || self.is_from_broker()
     }
+}
+
+/// The values of the [`BROKER_KEYS`] in encoded headers.
+pub fn broker_keys(encoded: &[u8]) -> impl Iterator<Item = &[u8]> {
+    raw_pairs(encoded)
+        .filter(|(name, _)| BROKER_KEYS.iter().any(|key| key.as_bytes() == *name))
+        .map(|(_, value)| value)
 }
 
 /// Encodes the headers that a publisher has set.
@@ -536,6 +566,26 @@ mod tests {
         assert_eq!(split_publisher(&bytes).unwrap().0, "web");
         assert_eq!(parse(&bytes), Ok(vec![("a", "bc")]));
         assert!(HEADERS_BYTES_MAX < usize::from(u16::from_le_bytes(PUBLISHER_MARK)));
+    }
+
+    /// The cell that owns the key checks it, so the mark must survive the way there.
+    #[test]
+    fn an_unchecked_key_has_its_golden_bytes_and_outlasts_the_way_to_another_cell() {
+        use crate::event::NewEvent;
+        use crate::id::TopicId;
+        use crate::layout::records::{only_event, single_event};
+
+        assert_eq!(with_unchecked_key(b"", UncheckedKey::Address), b"\xfd\xff\x08?address");
+        let marked = with_unchecked_key(b"", UncheckedKey::Producer);
+        assert_eq!(marked, b"\xfd\xff\x09?producer");
+        let mut headers = Vec::new();
+        put_from_broker(&marked, &mut headers);
+        let headers = &headers;
+        let event =
+            NewEvent { id: "e", kind: "a.v1", key: b"k", time_ms: 0, headers, payload: b"" };
+        let event = only_event(single_event(TopicId::new(1), &event)).unwrap();
+        assert_eq!(event.unchecked_key(), Some(UncheckedKey::Producer));
+        assert_eq!(event.shown_publisher(), None);
     }
 
     /// With a forged origin, an event would have a wrong position and a wrong fencing token.

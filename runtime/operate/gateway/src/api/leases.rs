@@ -19,13 +19,14 @@ use tidings_node::http_consumers::{
     Consumer, Grant, GrantGuard, Hosting, LeaseCall, LeaseError, LeasedEvent, Notifier, Pulse,
     Subscription, Token,
 };
+use tidings_types::key::UncheckedKey;
 use tidings_types::layout::reply::{asked_name, ticket_of};
 use tidings_types::layout::row::Row;
 use tidings_types::name::GroupName;
 use tidings_types::offset::TopicOffset;
 use tidings_types::quota::Quota;
 use tidings_types::seam::millis;
-use tidings_types::workflow::is_cancellation;
+use tidings_types::workflow::{caller_of, is_cancellation};
 
 use crate::api::answers::FirstPages;
 use crate::api::open_runs::OpenRuns;
@@ -270,6 +271,8 @@ fn describe<'a>(
     let position = TopicOffset::new(delivery.topic, delivery.offset);
     let ticket =
         ticket_of(&delivery.event, position, asked, node.cell_number()).filter(|_| wants_reply);
+    let is_start =
+        plan.workflows.iter().any(|workflow| workflow.is_started_by(topic, delivery.event.kind()));
     LeasedEventInfo {
         token: event.token.to_string(),
         topic,
@@ -282,12 +285,19 @@ fn describe<'a>(
             .as_ref()
             .map(|it| GivenUpInfo { reason: it.reason.into(), error: it.message.clone() }),
         original_service: former_names.as_slice().first().map(ToString::to_string),
+        caller: is_start.then(|| caller_of(&delivery.event)),
         wants_reply,
         ticket: ticket.map(|(ticket, _)| ticket.to_string()),
         asked_ms: ticket.map(|(_, asked_ms)| asked_ms),
         answers,
         has_steps: delivery.has_steps(),
         is_last_attempt: event.is_last_attempt,
+        unchecked_key: match delivery.event.unchecked_key() {
+            _ if plan.state_version.is_none() || delivery.given_up.is_some() => None,
+            Some(UncheckedKey::Address) => Some("address"),
+            Some(UncheckedKey::Producer) => Some("producer"),
+            None => None,
+        },
         event: EventInfo::new(delivery.offset, &delivery.event),
     }
 }

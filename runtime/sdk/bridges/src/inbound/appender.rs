@@ -23,7 +23,8 @@ use crate::inbound::decoder::{DECODED_BYTES_MAX, Decoder, decoded_bytes};
 use crate::inbound::events::{check_schemas, kept_payload};
 use crate::inbound::failure::Failure;
 use crate::inbound::reports;
-use crate::message::{Message, Received};
+use crate::message::{IdSource, Message, Received};
+use crate::record_ids::RecordIds;
 use crate::refusal;
 use crate::source_offsets::{Extent, SourceOffsets};
 
@@ -34,6 +35,7 @@ pub(super) struct Appender<'a> {
     types: &'a CopiedTypes,
     source_offsets: SourceOffsets,
     erased: ErasedKeys,
+    ids: RecordIds,
     /// The number of commits so far, which is the position of the source in the log.
     n_commits: u64,
     uncommitted: Uncommitted,
@@ -80,6 +82,7 @@ impl<'a> Appender<'a> {
             types,
             source_offsets,
             erased,
+            ids: RecordIds::default(),
             n_commits: source.position,
             uncommitted: Uncommitted::after(source.position),
             broker_keeps_messages: false,
@@ -121,8 +124,12 @@ impl<'a> Appender<'a> {
         while !rest.is_empty() {
             let mut arrivals = decode_first(rest, decoder).await?;
             rest = rest.split_at(arrivals.len()).1;
-            let unchecked = arrivals.iter_mut().flat_map(|it| &mut it.events).collect();
-            check_schemas(self.node, self.topic, self.types, unchecked).await?;
+            let unchecked = arrivals
+                .iter_mut()
+                .filter(|arrival| !self.source_offsets.has_read(arrival.message))
+                .flat_map(|arrival| &mut arrival.events)
+                .collect();
+            check_schemas(self.bridge, self.node, self.topic, self.types, unchecked).await?;
             for arrival in arrivals {
                 self.push_message(arrival).await?;
             }
@@ -141,6 +148,11 @@ impl<'a> Appender<'a> {
         for (n_stored, mut received) in
             (1..).zip(events).skip(self.source_offsets.n_stored(message))
         {
+            if received.id_source == IdSource::Position && self.source_offsets.is_rewound(message) {
+                // An earlier message may have had this position.
+                received.fields.id = format!("{}:{}", received.fields.id, message.time_ms);
+            }
+            self.ids.distinguish(self.node, self.topic, None, &mut received).await?;
             if let Some(cell) = self.bridge.cell {
                 admit(cell, message.at.partition, &mut received);
             }
@@ -160,7 +172,7 @@ impl<'a> Appender<'a> {
     async fn push_event(&mut self, received: Received) -> Result<(), Failure> {
         let event = received.event();
         // Only a publisher that has set an id can be caught sending twice.
-        let has_own_id = event.id != received.position;
+        let has_own_id = received.id_source != IdSource::Position;
         let check = if has_own_id { received.duplicate_check() } else { DuplicateCheck::Off };
         let spans = PublishSpans::start(|| self.bridge.config.topic.clone(), &[event]);
         self.push(self.topic, &spans.traced_one(&event), check).await?;

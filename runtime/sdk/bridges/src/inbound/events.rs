@@ -1,16 +1,19 @@
 //! Checks the events of a bridge, and keeps the payloads of those that are refused.
 
 use serde_json::Value;
+use tidings_actors::error::CommandError;
 use tidings_api::FieldError;
 use tidings_cloudevents::Fields;
-use tidings_core::error::PublishError;
 use tidings_node::handle::NodeHandle;
 use tidings_types::erasure::UNKNOWN_KEY_PREFIX;
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers;
 
+use crate::broker::Bridge;
 use crate::inbound::copied_types::CopiedTypes;
+use crate::inbound::failure::Failure;
+use crate::inbound::keys::KeyGuard;
 use crate::mapping::content::advice_to_decode;
 use crate::message::Received;
 use crate::refusal::{self, REFUSED_BYTES_MAX};
@@ -18,13 +21,14 @@ use crate::refusal::{self, REFUSED_BYTES_MAX};
 /// Event type for the whole payload of a refused message, if its report has only the start.
 const REFUSED_PAYLOAD_KIND: &str = "tidings.refused_payload.v1";
 
-/// Refuses the events that do not match their schema, and fills in missing keys.
+/// Refuses the events that do not match their schema, fills in missing keys, and marks unchecked ones.
 pub(super) async fn check_schemas(
+    bridge: &Bridge,
     node: &NodeHandle,
     topic: TopicId,
     types: &CopiedTypes,
     mut events: Vec<&mut Received>,
-) -> Result<(), PublishError> {
+) -> Result<(), Failure> {
     events.retain_mut(|received| {
         let is_valid = received.check().is_ok();
         if !is_valid {
@@ -35,11 +39,11 @@ pub(super) async fn check_schemas(
     let unchecked: Vec<_> = events.iter().map(|received| received.event_to_check()).collect();
     let checked = node.check_events(topic, &unchecked, usize::MAX, None).await?;
     let mut has_noted = false;
-    for (idx, key) in checked.keys {
-        let received = events.get_mut(idx).expect("it was checked");
+    for (idx, key) in &checked.keys {
+        let received = events.get_mut(*idx).expect("it was checked");
         if !received.has_key_of_broker {
-            received.fields.key = key;
-        } else if !has_noted && received.fields.key != key {
+            received.fields.key.clone_from(key);
+        } else if !has_noted && received.fields.key != *key {
             types.note_other_key(received);
             has_noted = true;
         }
@@ -56,6 +60,18 @@ pub(super) async fn check_schemas(
             }
             received.refuse(reason);
             give_key_to_report(received);
+        }
+    }
+    let mut guard = KeyGuard::new(bridge, node, topic);
+    let mut keys = checked.keys.into_iter().peekable();
+    for (idx, received) in events.into_iter().enumerate() {
+        let in_field = keys.next_if(|(key_idx, _)| *key_idx == idx).map(|(_, key)| key);
+        if received.is_refused() {
+            continue;
+        }
+        let held = guard.admit(received, in_field.as_deref()).await.map_err(CommandError::from)?;
+        if let Some(held) = held {
+            return Err(Failure::Key(held));
         }
     }
     Ok(())

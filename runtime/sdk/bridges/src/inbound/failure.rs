@@ -7,6 +7,7 @@ use tidings_types::codec::DecodeError;
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, BrokerError};
+use crate::inbound::keys::HeldMessage;
 
 /// Why copying was interrupted.
 #[derive(Debug, Error)]
@@ -24,6 +25,8 @@ pub(crate) enum Failure {
     SourceOffsets(#[from] DecodeError),
     #[error("the broker has replaced messages that were read")]
     Rewound,
+    #[error(transparent)]
+    Key(Box<HeldMessage>),
 }
 
 /// Reports a failure, and waits before the next attempt.

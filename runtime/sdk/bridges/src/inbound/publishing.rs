@@ -22,72 +22,81 @@ use crate::inbound::events::{check_schemas, kept_payload};
 use crate::inbound::failure::{Failure, interrupted};
 use crate::inbound::reports;
 use crate::message::{Message, Received};
+use crate::record_ids::RecordIds;
 use crate::refusal;
 
-/// Publishes the events of these messages in order.
-pub(super) async fn publish<R: Reader>(
-    bridge: &Bridge,
-    node: &NodeHandle,
-    topic: TopicId,
-    types: &CopiedTypes,
-    decoder: &mut Decoder<'_>,
-    messages: &[Message],
-    broker_keeps_messages: bool,
-) -> Result<(), Failure> {
-    let mut rest = messages;
-    while !rest.is_empty() {
-        let mut events = Vec::with_capacity(rest.len());
-        let mut n_messages = 0;
-        let mut n_bytes = 0;
-        while let Some(message) = rest.get(n_messages).filter(|_| n_bytes < DECODED_BYTES_MAX) {
-            let of_message = decoder.events(message).await?;
-            n_messages += 1;
-            n_bytes += decoded_bytes(&of_message);
-            events.extend(of_message);
-        }
-        let (decoded, later) = rest.split_at(n_messages);
-        publish_decoded::<R>(bridge, node, topic, types, decoded, events, broker_keeps_messages)
-            .await?;
-        rest = later;
-    }
-    Ok(())
+/// Publishes the messages of one connection to the broker.
+pub(super) struct Publishing<'a> {
+    pub(super) bridge: &'a Bridge,
+    pub(super) node: &'a NodeHandle,
+    pub(super) topic: TopicId,
+    pub(super) types: &'a CopiedTypes,
+    pub(super) ids: RecordIds,
+    /// See [`Reader::keeps_messages`].
+    pub(super) broker_keeps_messages: bool,
 }
 
-async fn publish_decoded<R: Reader>(
-    bridge: &Bridge,
-    node: &NodeHandle,
-    topic: TopicId,
-    types: &CopiedTypes,
-    messages: &[Message],
-    mut events: Vec<Received>,
-    broker_keeps_messages: bool,
-) -> Result<(), Failure> {
-    let Some(last) = messages.last() else { return Ok(()) };
-    check_schemas(node, topic, types, events.iter_mut().collect()).await?;
-    let mut batch = Batch { broker_keeps_messages, ..Batch::default() };
-    for received in events {
-        match received.check() {
-            Ok(()) => batch.events.push(received),
-            Err(reason) => batch.refused.push((reason, received)),
+impl Publishing<'_> {
+    /// Publishes the events of these messages in order.
+    pub(super) async fn publish<R: Reader>(
+        &mut self,
+        decoder: &mut Decoder<'_>,
+        messages: &[Message],
+    ) -> Result<(), Failure> {
+        let mut rest = messages;
+        while !rest.is_empty() {
+            let mut events = Vec::with_capacity(rest.len());
+            let mut n_messages = 0;
+            let mut n_bytes = 0;
+            while n_bytes < DECODED_BYTES_MAX
+                && let Some(message) = rest.get(n_messages)
+            {
+                let of_message = decoder.events(message).await?;
+                n_messages += 1;
+                n_bytes += decoded_bytes(&of_message);
+                events.extend(of_message);
+            }
+            let (decoded, later) = rest.split_at(n_messages);
+            self.publish_decoded::<R>(decoded, events).await?;
+            rest = later;
         }
+        Ok(())
     }
-    let began = Instant::now();
-    let mut backoff = Backoff::new();
-    // A new connection would not help, and some brokers count how often they deliver a message.
-    while let Err(failure) = batch.store(bridge, &node.publisher(), topic).await {
-        if began.elapsed() >= R::HOLD_TIME {
-            return Err(failure);
+
+    async fn publish_decoded<R: Reader>(
+        &mut self,
+        messages: &[Message],
+        mut events: Vec<Received>,
+    ) -> Result<(), Failure> {
+        let Self { bridge, node, topic, types, broker_keeps_messages, .. } = *self;
+        let Some(last) = messages.last() else { return Ok(()) };
+        check_schemas(bridge, node, topic, types, events.iter_mut().collect()).await?;
+        let mut batch = Batch { broker_keeps_messages, ..Batch::default() };
+        for mut received in events {
+            self.ids.distinguish(node, topic, None, &mut received).await?;
+            match received.check() {
+                Ok(()) => batch.events.push(received),
+                Err(reason) => batch.refused.push((reason, received)),
+            }
         }
-        interrupted(bridge, &failure, &mut backoff).await;
+        let began = Instant::now();
+        let mut backoff = Backoff::new();
+        // A new connection would not help, and some brokers count how often they deliver a message.
+        while let Err(failure) = batch.store(bridge, &node.publisher(), topic).await {
+            if began.elapsed() >= R::HOLD_TIME {
+                return Err(failure);
+            }
+            interrupted(bridge, &failure, &mut backoff).await;
+        }
+        batch.events.iter().for_each(|received| types.note(&received.fields.kind));
+        let position = Some(last.position.clone());
+        bridge.status.copied(batch.n_stored as u64, position, batch.offset, wall_ms());
+        let n_delivered_before = messages.iter().filter(|it| it.is_repeated).count() as u64;
+        if let n_repeated @ 1.. = n_delivered_before.max(batch.n_duplicates) {
+            bridge.status.repeated(n_repeated);
+        }
+        Ok(())
     }
-    batch.events.iter().for_each(|received| types.note(&received.fields.kind));
-    let position = Some(last.position.clone());
-    bridge.status.copied(batch.n_stored as u64, position, batch.offset, wall_ms());
-    let n_delivered_before = messages.iter().filter(|it| it.is_repeated).count() as u64;
-    if let n_repeated @ 1.. = n_delivered_before.max(batch.n_duplicates) {
-        bridge.status.repeated(n_repeated);
-    }
-    Ok(())
 }
 
 /// Messages that were read together, and how much of them is stored.

@@ -81,7 +81,7 @@ pub(super) fn to_message(delivery: Delivery, position: String) -> Message {
         key: delivery.routing_key.to_string(),
         // The broker does not say when it stored a message.
         time_ms: time_ms.unwrap_or_else(wall_ms),
-        is_time_unknown: time_ms.is_none(),
+        has_sender_time: time_ms.is_some(),
         headers,
         payload: delivery.data.into(),
         is_repeated: delivery.redelivered,

@@ -31,6 +31,7 @@ use crate::broker::{Bridge, BrokerError, Reader};
 use crate::inbound::failure::{Failure, interrupted};
 use crate::inbound::publishing::{first_request, refuse};
 use crate::message::{Defaults, Message, Received};
+use crate::record_ids::RecordIds;
 use crate::topics::copies::Copies;
 use crate::topics::hand_over::HandOver;
 use crate::topics::partitions::{PartitionSession, Partitions};
@@ -187,7 +188,8 @@ impl<P: Rebalancing> Feed<P> {
                 } => {}
             }
             self.must_restart.store(false, Ordering::Relaxed);
-            let copier = Copier { feed: Arc::clone(&self), node: node.clone() };
+            let copier =
+                Copier { feed: Arc::clone(&self), node: node.clone(), ids: Default::default() };
             let ended = tokio::select! {
                 ended = copier.copy() => ended,
                 failure = self.follow_group(&node) => Err(failure),
@@ -478,6 +480,8 @@ pub(crate) struct ReadMessage<R> {
 pub(crate) struct Copier<P: Rebalancing> {
     pub(crate) feed: Arc<Feed<P>>,
     node: NodeHandle,
+    /// Its first use reads the log, so the lock is held across a wait.
+    ids: tokio::sync::Mutex<RecordIds>,
 }
 
 impl<P: Rebalancing> Copier<P> {
@@ -536,6 +540,11 @@ impl<P: Rebalancing> Copier<P> {
             }
         }
         let topic = publisher.topic(&feed.copy).await.map_err(unstored)?;
+        let mut ids = self.ids.lock().await;
+        for copy in &mut copies {
+            ids.distinguish(&self.node, topic, Some(partition), copy).await.map_err(unstored)?;
+        }
+        drop(ids);
         let mut n_stored = 0;
         while n_stored < copies.len() {
             let request = first_request(copies.get(n_stored..).unwrap_or_default());

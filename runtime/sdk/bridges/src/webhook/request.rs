@@ -6,7 +6,8 @@ use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
 use reqwest::header::HeaderMap;
 use tidings_cloudevents::attribute::{ID, SOURCE, TOPIC, TRACE_CONTEXT};
 use tidings_cloudevents::{CloudEvent, json};
-use tidings_types::event::NewEvent;
+use tidings_types::duplicate::DuplicateCheck;
+use tidings_types::layout::records::Event;
 
 #[derive(Debug)]
 pub(super) struct Request {
@@ -17,15 +18,16 @@ pub(super) struct Request {
 
 impl Request {
     /// The signed request for an event. `now_secs` is the time of this attempt, since 1970. Each key adds a signature.
-    pub(super) fn new(event: &NewEvent<'_>, topic: &str, keys: &[Key], now_secs: u64) -> Self {
-        let mut event = CloudEvent::of(event, topic);
+    pub(super) fn new(event: &Event, topic: &str, keys: &[Key], now_secs: u64) -> Self {
+        let type_and_key = (event.check == DuplicateCheck::Id).then(|| event.type_and_key_hash());
+        let mut event = CloudEvent::of(&event.as_new(), topic);
         let mut headers = HeaderMap::new();
         for name in TRACE_CONTEXT {
             if let Some(Ok(value)) = event.attribute(name).map(str::parse) {
                 headers.insert(name, value);
             }
         }
-        let id = message_id(&event, topic);
+        let id = message_id(&event, topic, type_and_key);
         name_topic(&mut event, topic);
         let body = json::to_string(event);
         let signed = format!("{id}.{now_secs}.{body}");
@@ -52,13 +54,17 @@ fn name_topic(event: &mut CloudEvent, topic: &str) {
 }
 
 /// The id of the request for an event. Receivers drop a request whose id they know. The id of an event is unique only
-/// within its topic and its source, and it can contain dots, which separate the signed parts.
-fn message_id(event: &CloudEvent, topic: &str) -> String {
+/// within its topic and its source, and it can contain dots, which separate the signed parts. An id that a publisher
+/// has chosen may also name events of other types or keys, so it comes with `type_and_key`.
+fn message_id(event: &CloudEvent, topic: &str, type_and_key: Option<u64>) -> String {
     let [source, id] = [SOURCE, ID].map(|name| event.attribute(name).unwrap_or_default());
     let mut hash = digest::Context::new(&SHA256);
     for part in [topic, source, id] {
         hash.update(&(part.len() as u64).to_be_bytes());
         hash.update(part.as_bytes());
+    }
+    if let Some(type_and_key) = type_and_key {
+        hash.update(&type_and_key.to_be_bytes());
     }
     format!("msg_{}", BASE64_URL_SAFE_NO_PAD.encode(hash.finish()))
 }
@@ -70,15 +76,37 @@ mod tests {
 
     use serde_json::{Value, json};
     use standardwebhooks::{Webhook, WebhookError};
+    use tidings_types::event::NewEvent;
+    use tidings_types::id::TopicId;
     use tidings_types::layout::headers;
+    use tidings_types::layout::records::{only_event, single_event};
 
     use super::*;
+
+    fn stored(event: &NewEvent<'_>) -> Event {
+        only_event(single_event(TopicId::new(1), event)).unwrap()
+    }
 
     fn id_of([topic, source, id]: [&str; 3]) -> String {
         let mut event = CloudEvent::default();
         event.set_default(SOURCE, source);
         event.set_default(ID, id);
-        message_id(&event, topic)
+        message_id(&event, topic, None)
+    }
+
+    #[test]
+    fn a_chosen_id_is_told_apart_by_its_type_and_key() {
+        let id_of = |kind, key: &str, payload: &str| {
+            let [key, payload] = [key, payload].map(str::as_bytes);
+            let event = NewEvent { id: "order-7", kind, key, time_ms: 0, headers: b"", payload };
+            let mut event = stored(&event);
+            event.check = DuplicateCheck::Id;
+            Request::new(&event, "orders", &[], 0).headers["webhook-id"].clone()
+        };
+        let placed = id_of("placed.v1", "ada", "1");
+        assert_eq!(placed, id_of("placed.v1", "ada", "2"));
+        assert_ne!(placed, id_of("paid.v1", "ada", "1"));
+        assert_ne!(placed, id_of("placed.v1", "bob", "1"));
     }
 
     #[test]
@@ -94,7 +122,7 @@ mod tests {
             let headers = &headers::encode(pairs.iter().copied()).unwrap();
             let event =
                 NewEvent { id: "1", kind: "paid.v1", key: b"", time_ms: 0, headers, payload: b"1" };
-            let body: Value = Request::new(&event, topic, &[], 0).body.parse().unwrap();
+            let body: Value = Request::new(&stored(&event), topic, &[], 0).body.parse().unwrap();
             json!([body[TOPIC], body[SOURCE]])
         };
         assert_eq!(named("payments", &[]), json!(["payments", "payments"]));
@@ -119,7 +147,7 @@ mod tests {
         let headers = &headers::encode(form.into_iter()).unwrap();
         let event =
             NewEvent { id: "1", kind: "paid%2Ev1", key: b"", time_ms: 0, headers, payload: b"1" };
-        let body: Value = Request::new(&event, "payments", &[], 0).body.parse().unwrap();
+        let body: Value = Request::new(&stored(&event), "payments", &[], 0).body.parse().unwrap();
         assert_eq!(body["type"], "paid%2Ev1");
     }
 
@@ -135,7 +163,7 @@ mod tests {
         let event = NewEvent { id: "1", kind: "a.v1", key: b"", time_ms: 0, headers: b"", payload };
         let keys = [1, 2].map(|byte| Key::new(hmac::HMAC_SHA256, &[byte; 32]));
         let now_secs = UNIX_EPOCH.elapsed().unwrap().as_secs();
-        let Request { headers, body } = Request::new(&event, "files", &keys, now_secs);
+        let Request { headers, body } = Request::new(&stored(&event), "files", &keys, now_secs);
         assert!(body.contains(r#""data_base64":"/wD+""#), "{body}");
 
         let verify =

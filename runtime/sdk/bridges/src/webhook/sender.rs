@@ -143,7 +143,7 @@ impl<R: Receiver> Sender<R> {
         let keys = self.webhook.secrets.keys().await.map_err(NoAnswer::NotSent)?;
         // The receiver compares it with its own clock, so it is the real time even if a test has advanced the node.
         let now_secs = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let request = Request::new(&delivery.event.as_new(), topic, &keys, now_secs);
+        let request = Request::new(&delivery.event, topic, &keys, now_secs);
         self.webhook.receiver.post(request).await
     }
 

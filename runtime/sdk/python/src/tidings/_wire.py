@@ -296,6 +296,7 @@ class Delivery(Struct, omit_defaults=True, gc=False):
     type: str
     answers: AnswersPage | None = None
     asked_ms: int = 0
+    caller: str | None = None
     data: Raw = ABSENT
     data_base64: str | None = None
     given_up: GivenUp | None = None
@@ -308,6 +309,7 @@ class Delivery(Struct, omit_defaults=True, gc=False):
     run: int | None = None
     state: StoredState | None = None
     ticket: str | None = None
+    unchecked_key: str | None = None
     wants_reply: bool = False
 
 

@@ -44,8 +44,8 @@ class Retry:
     Each delay is random, between zero and a limit that doubles from `first` to `last`. They default
     to 0.1 s and 30 s.
 
-    Without `attempts`, an event gets 20, but work in progress is retried for a day: a timer, an
-    ask's answers, or an event that has started a step.
+    Without `attempts`, an event is retried for a day, or until it has timed out 20 times in a row.
+    In a broadcast service, an event without steps gets 20 attempts.
     """
 
     first: Duration | None = None
@@ -96,8 +96,8 @@ class HandlerOptions(TypedDict, total=False):
         wait_limit: How long `RetryIn` may keep an event waiting. The default is 24 hours.
         on_max_attempts: What happens to an event that exhausts its attempts or its wait limit,
             cannot be decoded, or produces a result that cannot be stored. With `pause_key`, its key
-            waits for an operator. The default is `dead_letter`, but `pause_key` for a stateful
-            service's work in progress; see `Retry`.
+            waits for an operator. The default is `pause_key` in a stateful service, and otherwise
+            `dead_letter`.
         priority: While workers are scarce, higher-priority keys get most of them, but never all.
             Per-key order is preserved. The default is `normal`.
         cancellable: Lets anyone who may publish an event cancel it. Operators always can.

@@ -1,8 +1,10 @@
 //! What a plan declares about a workflow, apart from its function.
 
+use tidings_types::layout::records;
+
 use crate::codec::DecodeError;
-use crate::event::{Event, EventType, decode_as};
-use crate::received::versions_of;
+use crate::event::{Event, EventType};
+use crate::received::{decode_for_state, versions_of};
 
 /// What happens to a start event while its key already has an open run with another ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,8 +25,8 @@ pub(crate) struct WorkflowSpec {
     pub(crate) if_running: IfRunning,
 }
 
-/// Checks that a payload decodes, given its event type.
-pub(crate) type CheckPayload = fn(&str, &[u8]) -> Result<(), DecodeError>;
+/// Checks that an event's payload decodes, and agrees with a key that a bridge has guessed.
+pub(crate) type CheckPayload = fn(&records::Event) -> Result<(), DecodeError>;
 
 /// A start or signal type.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +41,7 @@ impl InputType {
         Self {
             event_type: EventType::of::<E>(),
             is_unordered: E::IS_UNORDERED,
-            check: |event_type, payload| decode_as::<E>(event_type, payload).map(drop),
+            check: |stored| decode_for_state::<E>(stored).map(drop),
         }
     }
 }

@@ -136,6 +136,15 @@ fn show(bridge: &BridgeInfo) -> String {
     if !positions.is_empty() {
         add(format!("position: {}", positions.join(", ")));
     }
+    if bridge.direction == BridgeDirection::In
+        && let Some(n_repeated @ 1..) = bridge.repeated
+    {
+        add(format!(
+            "{}: redelivered, or identical to an earlier message with the same ID. To keep each identical result of \
+             a stream processor, set `derived = true`",
+            count_noun(n_repeated, "repeat")
+        ));
+    }
     if let Some(error) = &bridge.last_error {
         let at = bridge.last_error_at.as_ref().map(|at| format!(" at {at}")).unwrap_or_default();
         add(format!("last error{at}: {error}"));

@@ -4,6 +4,7 @@ from asyncio import CancelledError
 from datetime import UTC, datetime, timedelta
 
 from .._answer_reader import parse_ended_ask
+from .._bridged_key import UnconfirmedKey
 from .._protocol import is_tombstone, payload_of
 from .._row import Row
 from .._wire import ABSENT, Outcome, ReplyFailure
@@ -111,8 +112,12 @@ class Router:
         if run := await store.find(token_of(cx.event_id)):
             if run.workflow != cx.event_type:
                 raise Fatal(f"the event's ID already belongs to {run}; use another ID")
+            caller, ticket = cx._delivery.caller, self._draft.ticket
+            if ticket and caller and run.caller not in (None, caller):
+                reason = "this ID belongs to another caller's run; use another ID"
+                return self._draft.answer(ticket, ReplyFailure("failed", reason))
             store.add_caller(run)
-            if self._draft.ticket and not run.is_finished:
+            if ticket and not run.is_finished:
                 store.save(run)
             return
         if store.open and self._plan.workflows[cx.event_type].if_running == "skip":
@@ -121,6 +126,7 @@ class Router:
         seed = token_of(f"{service}\n{cx.key}\n{cx.event_id}\n{cx.event_type}")
         run = Run(cx.event_id, cx.event_type, cx.topic, seed, "open", input, self._draft.now_ms())
         run.parent = cx.header(PARENT_HEADER)
+        run.caller = cx._delivery.caller
         store.add_caller(run)
         if store.open is None:
             return await self._activate(run, Trigger())
@@ -232,6 +238,8 @@ class Router:
             if not event.has_steps:
                 self._handler.decode(event)
             return payload_of(event).decode()
+        except UnconfirmedKey as error:
+            raise Fatal(str(error)) from None
         except Exception as error:
             raise Fatal(f"cannot decode {event.type}") from error
 

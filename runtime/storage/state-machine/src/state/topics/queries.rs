@@ -91,6 +91,7 @@ impl<'a> TopicQueries<'a> {
                 group: group.name.clone(),
                 types: filters.iter().filter_map(|it| it.event_type.clone()).collect(),
                 takes_every_type: group.filters.is_empty() || !filters.with_type(None).is_empty(),
+                is_stateful: group.state.is_some(),
             }
         };
         let readers = name.into_iter().flat_map(|name| self.readers_by_name(name));
