@@ -55,6 +55,7 @@ TARGETS = {
         Target("publish_max_ms", 2000),
         Target("delivery_max_ms", 2000),
     ],
+    "failing_keys_spare_the_healthy_ones": [Target("p99 ratio", 2), Target("repair ms", 60_000)],
     "among_a_million_pending": [Target("lateness p99 ms", 100)],
     "many_dead_letters_stop_no_healthy_key": [
         Target("page ms", 100),

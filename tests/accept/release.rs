@@ -4,6 +4,7 @@
 
 mod keyed_state;
 mod lateness;
+mod outage;
 mod rolling_update;
 
 use std::collections::BTreeSet;

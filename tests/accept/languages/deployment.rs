@@ -185,6 +185,21 @@ impl Deployment {
         RUNTIME.block_on(connection.post(path, JSON, body.to_string())).unwrap().json().unwrap()
     }
 
+    /// Sends a GET, or a POST with this body, with a credential's secret. Returns the result or the problem.
+    pub(super) fn call_as(&self, secret: &str, path: &str, body: Option<&Value>) -> Value {
+        let method = if body.is_some() { "POST" } else { "GET" };
+        let body = body.map(Value::to_string).unwrap_or_default();
+        let mut stream = std::net::TcpStream::connect(("127.0.0.1", self.ports[0])).unwrap();
+        let request = format!(
+            "{method} {path} HTTP/1.0\r\nauthorization: Bearer {secret}\r\ncontent-type: {JSON}\r\n\
+             content-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        std::io::Write::write_all(&mut stream, request.as_bytes()).unwrap();
+        let response = std::io::read_to_string(stream).unwrap();
+        serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+    }
+
     /// Sends a request to a group and to the topic of that name. The answer may be `pending`.
     #[track_caller]
     pub(super) fn ask_within(&self, group: &str, request: &Value, wait_ms: u64) -> Value {
@@ -239,6 +254,22 @@ impl Deployment {
 
     pub(super) fn dead_letter(&self, id: &str) -> Option<Value> {
         self.dead_letters().into_iter().find(|it| it["event"]["id"] == id)
+    }
+
+    /// Waits until the status reports a paused key, runs the command that it offers to skip the event, and returns the
+    /// event's error.
+    #[track_caller]
+    pub(super) fn skip_paused_event(&self, group: &str) -> String {
+        let problem = eventually(PATIENCE, || {
+            let status = self.get("/v1/status");
+            let is_paused =
+                |problem: &&Value| problem["kind"] == "paused_keys" && problem["service"] == group;
+            items(&status["problems"]).iter().find(is_paused).cloned().ok_or("no key is paused")
+        });
+        let mut commands = problem["detail"].as_str().unwrap().split('`');
+        let skip = commands.find(|command| command.starts_with("tidings service dead-letter"));
+        self.cluster.run(skip.unwrap().strip_prefix("tidings ").unwrap());
+        problem["error"].as_str().unwrap().to_owned()
     }
 
     /// The events with this key that the program has emitted.

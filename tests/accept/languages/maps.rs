@@ -6,7 +6,7 @@
 use serde_json::{Value, json};
 use tidings_types::key::join_key;
 
-use super::deployment::{Deployment, items};
+use super::deployment::{Deployment, PATIENCE, items};
 use super::values::{first_error, wait_until_event_is};
 use crate::harness::*;
 
@@ -65,13 +65,13 @@ pub(super) fn an_entry_or_a_name_above_its_limit_changes_nothing(it: &Deployment
         edit("long-name", "cellar", "put", 1, &long),
         edit("long-look", "cellar", "look", 1, &long),
     ];
-    it.handle("shelves", events);
+    it.publish("shelves", events);
     for (id, limit) in [("large-entry", "the limit is 262144"), ("long-name", "the limit is 1024")]
     {
-        let dead_letter = it.dead_letter(id).expect(id);
-        assert_eq!(dead_letter["reason"], "unstorable", "{dead_letter}");
-        assert_contains(dead_letter["message"].as_str().unwrap(), limit);
+        assert_contains(&it.skip_paused_event("shelves"), limit);
+        eventually(PATIENCE, || it.dead_letter(id).ok_or("it is not skipped"));
     }
+    it.wait_until_settled("shelves");
     assert_eq!(it.steps("long-look"), ["1: 1 small new", "none"]);
     assert_eq!(stored(it, "cellar/1"), before);
 }

@@ -77,10 +77,9 @@ pub(super) fn a_changed_ticket_and_a_foreign_ticket_give_no_right(it: &Deploymen
     let ticket = ticket_of(it, "private");
     let mut changed = ticket.clone();
     changed.replace_range(10..11, if ticket.as_bytes()[10] == b'A' { "B" } else { "A" });
-    assert!(settle(it, "changed", &changed, 3).is_empty());
-    let dead_letter = it.dead_letter("changed").expect("the event must be a dead letter");
-    assert_eq!(dead_letter["reason"], "undecodable", "{dead_letter}");
-    assert_contains(dead_letter["message"].as_str().unwrap(), "ticket");
+    it.publish("trips", [settlement("changed", &changed, 3)]);
+    assert_contains(&it.skip_paused_event("trips"), "ticket");
+    assert!(it.steps("changed").is_empty());
 
     let foreign = it.post("/v1/topics/trips/events", &settlement("foreign", &ticket, 3));
     assert_contains(&first_error(it, "foreign"), "does not name the service trips");

@@ -10,6 +10,7 @@ mod ballast;
 mod carts;
 #[path = "../languages/program.rs"]
 mod cases;
+mod counters;
 mod customers;
 mod dispatch;
 mod errands;
@@ -109,6 +110,10 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "carts" if std::env::var_os("CARTS_RETIRED").is_some() => node,
         "carts" => node.service(|| carts::Carts),
         "cases" => cases::add_to(node),
+        "counters" | "fixed-counters" => {
+            let is_fixed = services == "fixed-counters";
+            node.service(move || counters::Counters { latencies_us: handled.clone(), is_fixed })
+        }
         "customers" => node.service(|| customers::Customers).bridges()?,
         "errands" => errands::add_to(node, folder.as_ref())?,
         "ledger" => ledger::add_to(node)?,

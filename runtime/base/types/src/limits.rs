@@ -263,6 +263,14 @@ pub const UNHANDLED_RANGES_MAX: usize = 100_000;
 /// The ignored event types that have their own marks in a subscription. Events of further types take ranges, as dead
 /// letters do.
 pub const REPLAY_TYPES_MAX: usize = 256;
+/// A new handler gets the events that its service has passed over within this time.
+pub const CATCH_UP_WINDOW: Duration = Duration::from_secs(3_600);
+/// The events that one catch-up delivers. Each takes about three bytes in its command, and 80 in the leader's search.
+pub const CATCH_UP_EVENTS_MAX: usize = 250_000;
+/// The pairs of a topic and a type that no service handles, for which a group remembers its passed-over events.
+pub const GROUP_PASSED_OVER_TYPES_MAX: usize = 1_024;
+/// The same for all groups together. Each takes at most 1.5 KB in a checkpoint.
+pub const ALL_PASSED_OVER_TYPES_MAX: usize = 4_096;
 /// The timers that a subscription follows in a replay, because they may fire a second time.
 pub const REPLAY_TIMERS_MAX: usize = 10_000;
 /// The ranges, types and timers that all subscriptions remember for replays. They are part of the checkpoint, where they take
@@ -428,10 +436,10 @@ pub const ROW_READ_KEYS_MAX: usize = 2_048;
 pub const ROW_READ_ENTRIES_MAX: usize = 4_096;
 /// The approximate number of bytes after which a read of rows ends.
 pub const ROW_READ_BYTES: usize = 4 * MIB;
-/// Attempts before an event becomes a dead letter, unless the service configures another number.
+/// The fewest attempts of an event, and the most timeouts in a row, unless the service configures a number of attempts.
 pub const ATTEMPTS_DEFAULT: u32 = 20;
-/// How long work in progress is retried after its first failure, unless the service configures a number of attempts.
-pub const IN_PROGRESS_RETRY_TIME: Duration = Duration::from_secs(24 * 3_600);
+/// How long an event is retried after its first failure, unless the service configures a number of attempts.
+pub const RETRY_TIME_DEFAULT: Duration = Duration::from_secs(24 * 3_600);
 /// First delay of the default back-off.
 pub const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 /// Longest delay of the default back-off.

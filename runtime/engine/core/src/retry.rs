@@ -83,7 +83,7 @@ mod tests {
         assert_eq!(decisions.collect::<Vec<_>>(), expected);
     }
 
-    /// The guide and `HandlerExt::retry` state these times. Change them together with the defaults.
+    /// The delivery reference states these times for 20 attempts. Change them together with the defaults.
     #[test]
     fn default_delays_take_the_documented_time() {
         fn total(rng: &mut impl Rng) -> Duration {

@@ -219,7 +219,7 @@ impl WorkerBatches {
         }
     }
 
-    /// Marks an event as [work in progress](Delivery::is_work_in_progress), because its handler has opened its steps.
+    /// Notes that the handler of an event has opened its [steps](Delivery::has_steps).
     pub fn note_steps(&mut self, event: TopicOffset) {
         if let Some(delivery) = self.unfinished_mut(event) {
             delivery.has_steps = true;

@@ -34,6 +34,7 @@ mod group;
 mod instance;
 pub(crate) mod log;
 pub(crate) mod losses;
+pub(crate) mod missed;
 pub(crate) mod node;
 mod quotas;
 pub(crate) mod replay;
@@ -317,9 +318,11 @@ fn of_service(
                 "{service}: {} for an operator",
                 count(n_paused, "event waits", "events wait")
             ),
-            detail: "No more retries are scheduled. Later events with the same key wait too. Fix the cause, then see \
-                     `tidings service retry --help`."
-                .to_owned(),
+            detail: format!(
+                "No more retries are scheduled. Later events with the same key wait too. Fix the cause, then run \
+                 `tidings service retry {} --all`.",
+                group.name
+            ),
             ..base.clone()
         };
         if group.runs.is_some() {

@@ -104,7 +104,7 @@ async def test_a_new_version_upgrades_state_and_keeps_timers(tidings_node: Start
         cx.state += add.by
         cx.set_timer("close", timedelta(days=1))
 
-    @new.on
+    @new.on(on_max_attempts="dead_letter")
     async def spoil(add: Add, cx: Cx) -> None:
         cx.state.cents = "many"
 
@@ -158,7 +158,8 @@ async def test_each_request_gets_its_own_answer(tidings_node: StartNode) -> None
     class Find(tidings.Request[Done | None], topic="jobs", type="find.v1", key=None):
         pass
 
-    service, may_answer = Service("counter", state=int), asyncio.Event()
+    service = Service("counter", state=int, on_max_attempts="dead_letter")
+    may_answer = asyncio.Event()
     finder = Service("finder")
 
     @service.on
@@ -183,6 +184,34 @@ async def test_each_request_gets_its_own_answer(tidings_node: StartNode) -> None
         await node.ask(service, Add(key="silent"))
     with pytest.raises(tidings.DeadLettered, match="reply cannot be encoded"):
         await node.ask(service, Add(key="wrong"))
+
+
+async def test_an_outage_lets_no_timer_pass_a_payment(tidings_node: StartNode) -> None:
+    service, is_down = Service("orders", state=str), True
+
+    @service.on
+    async def place(_: Job, cx: Cx[str]) -> None:
+        cx.state = "unpaid"
+        cx.set_timer("unpaid", timedelta(minutes=1))
+
+    @service.on
+    async def pay(_: Add, cx: Cx[str]) -> None:
+        if is_down:
+            raise ConnectionError("the bank is down")
+        cx.state = "paid"
+        cx.cancel_timer("unpaid")
+
+    @service.timer("unpaid")
+    async def cancel(cx: Cx[str]) -> None:
+        cx.state = "cancelled"
+
+    node = await tidings_node(service)
+    await node.publish_all([Job(key="7"), Add(key="7")])
+    await node.advance(minutes=6)
+    assert await node.state(service, "7") == "unpaid"
+    is_down = False
+    await node.advance(minutes=1)
+    assert (await node.state(service, "7"), await node.dead_letters(service)) == ("paid", [])
 
 
 async def test_only_the_guilty_events_of_a_batch_fail(tidings_node: StartNode) -> None:

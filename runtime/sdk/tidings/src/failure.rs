@@ -2,7 +2,7 @@
 //!
 //! | in the handler | effect |
 //! |---|---|
-//! | `?` | the event is retried with backoff, until its attempts are used up |
+//! | `?` | the event is retried with backoff, by default for a day |
 //! | `.retry_in(delay)?` | the event is retried after this delay without using up an attempt, for up to 24 hours |
 //! | `.unavailable()?` | the event waits indefinitely for a system that is down, and `tidings status` shows the error |
 //! | `.fatal()?` | the event becomes a dead letter at once |

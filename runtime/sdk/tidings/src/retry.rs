@@ -34,8 +34,8 @@ impl Retry {
         Self { policy: RetryPolicy { min, max, attempts: None } }
     }
 
-    /// Maximum number of attempts, including the first one. Default: 20, and a day of retries for
-    /// [work in progress](crate::handler::HandlerExt::retry).
+    /// Maximum number of attempts, including the first one. Default:
+    /// [a day of retries](crate::handler::HandlerExt::retry).
     ///
     /// # Panics
     /// If `n_attempts` is 0.

@@ -64,7 +64,7 @@ pub use crate::stored::UnreadableState;
 /// - **Saving.** A new key starts from `Default`. The state is stored if the handler returns `Ok` and has changed
 ///   it. After an error, a skip, a panic or a timeout, all changes of that call are discarded.
 /// - **Size.** A state may take 256 KiB as JSON, and 1 MiB together with the events that one call emits.
-///   Otherwise the event becomes a dead letter or [pauses its key](crate::handler::HandlerExt::on_max_attempts), and the state
+///   Otherwise the event [pauses its key](crate::handler::HandlerExt::on_max_attempts), and the state
 ///   stays as it was. The same happens if the type decodes its own JSON as another value, or not at all. A field with
 ///   `#[serde(skip)]` is no part of the state: each call finds its default.
 /// - **Collections.** Keep whatever grows in a [`Map`](crate::map::Map), whose entries are read when they are needed.

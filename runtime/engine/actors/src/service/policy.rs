@@ -1,7 +1,7 @@
 //! The policy for an event of a given type when its handler fails.
 //!
-//! Rust workers and HTTP consumers both decide here. Unset options have safer defaults for
-//! [work in progress](Delivery::is_work_in_progress): it is retried for a day, and then pauses a stateful key.
+//! Rust workers and HTTP consumers both decide here. By default, an event is retried for a day, and then pauses a
+//! stateful key. So an outage lets no later event or timer pass it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,9 @@ use tidings_core::retry::RetryPolicy;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
-use tidings_types::limits::{HANDLER_TIMEOUT_DEFAULT, IN_PROGRESS_RETRY_TIME, WAIT_LIMIT_DEFAULT};
+use tidings_types::limits::{
+    ATTEMPTS_DEFAULT, HANDLER_TIMEOUT_DEFAULT, RETRY_TIME_DEFAULT, WAIT_LIMIT_DEFAULT,
+};
 
 /// Retry, timeout and last resort for events of one type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,11 +42,19 @@ impl Default for HandlerPolicy {
 }
 
 impl HandlerPolicy {
-    /// The retry policy that applies if this delivery fails.
-    pub(crate) fn retry_of(&self, delivery: &Delivery) -> RetryPolicy {
+    /// The retry policy that applies if this delivery fails. `n_timeouts` is the number of the event's timeouts in a
+    /// row, including this attempt.
+    pub(crate) fn retry_of(
+        &self,
+        delivery: &Delivery,
+        is_broadcast: bool,
+        n_timeouts: u32,
+    ) -> RetryPolicy {
         let is_unlimited = self.retry.attempts.is_none()
-            && delivery.is_work_in_progress()
-            && delivery.failing_for < IN_PROGRESS_RETRY_TIME;
+            && delivery.failing_for < RETRY_TIME_DEFAULT
+            // Each timeout has occupied a worker, and may have repeated the handler's side effects.
+            && n_timeouts < ATTEMPTS_DEFAULT
+            && may_block(delivery, is_broadcast);
         if is_unlimited {
             RetryPolicy { attempts: Some(u32::MAX), ..self.retry }
         } else {
@@ -52,20 +62,13 @@ impl HandlerPolicy {
         }
     }
 
-    /// Whether an ordinary failure of this delivery would end its retries.
-    pub fn is_last_attempt(&self, delivery: &Delivery) -> bool {
-        // The first check is cheaper, and decides for every healthy event.
-        self.retry.is_exhausted_by(delivery.n_counted())
-            && self.retry_of(delivery).is_exhausted_by(delivery.n_counted())
-    }
-
     /// What happens to this delivery's event once it is no longer retried.
     pub(crate) fn last_resort(&self, delivery: &Delivery) -> OnMaxAttempts {
+        let has_state = delivery.row.is_some() && !delivery.event.key().is_empty();
         match self.on_max_attempts {
             Some(chosen) => chosen,
-            None if delivery.row.is_some() && delivery.is_work_in_progress() => {
-                OnMaxAttempts::PauseKey
-            }
+            // A broadcast service has no state.
+            None if has_state && may_block(delivery, false) => OnMaxAttempts::PauseKey,
             None => OnMaxAttempts::DeadLetter,
         }
     }
@@ -93,16 +96,23 @@ impl HandlerPolicy {
     }
 }
 
+/// Whether an event may block its key for long by default. In a broadcast service it can hold up the other services of
+/// its process, and in a topic at a broker its whole partition. There, only a job that is half done is worth that.
+fn may_block(delivery: &Delivery, is_broadcast: bool) -> bool {
+    let blocks_others = is_broadcast || delivery.event.origin().is_some();
+    !blocks_others || delivery.has_steps()
+}
+
 /// The action after the last attempt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnMaxAttempts {
     /// The event becomes a dead letter of its group, stored with its payload and the reason. Later
-    /// events of its key are delivered.
+    /// events of its key are delivered. This is the default of a stateless service.
     #[default]
     DeadLetter,
     /// The key is paused: the event and all later events with the same key are blocked until an
-    /// operator retries it. Choose this if order matters more than progress.
+    /// operator retries or dead-letters it. This is the default of a stateful service.
     ///
     /// That also happens at once if the event cannot be decoded, or if the state, an emitted event or the reply of its
     /// handler cannot be stored, and after the event has crashed three processes. Only a fatal error of the handler

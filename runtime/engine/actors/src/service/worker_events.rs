@@ -28,6 +28,7 @@ use crate::publish::RawPublisher;
 use crate::service::event_source::EventSource;
 use crate::service::policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
 use crate::service::row_edits::{apply_checkpoint, row_of};
+use crate::service::timeout_streaks::TimeoutStreaks;
 use crate::status::decode_failures::DecodeFailures;
 use crate::telemetry::spans::{self, AttemptNames, ProcessSpans};
 
@@ -52,6 +53,8 @@ pub struct WorkerParts {
     pub reports: ReportSender,
     pub member_lease: Arc<MemberLease>,
     pub policy: PolicyLookup,
+    pub is_broadcast: bool,
+    pub timeout_streaks: Arc<TimeoutStreaks>,
     pub decode_failures: Arc<DecodeFailures>,
     pub clock: Arc<dyn Clock>,
     pub publisher: RawPublisher,
@@ -65,6 +68,17 @@ impl WorkerParts {
     pub fn policy_of(&self, delivery: &Delivery) -> HandlerPolicy {
         let topic = self.publisher.topic_name(delivery.topic);
         (self.policy)(topic.as_ref().map_or("", TopicName::shown), delivery.event.kind())
+    }
+
+    /// Whether an error or a timeout of this delivery would end its retries.
+    pub fn is_last_attempt(&self, policy: &HandlerPolicy, delivery: &Delivery) -> bool {
+        let n_counted = delivery.n_counted();
+        // This check is cheaper, and decides for every healthy event.
+        if !policy.retry.is_exhausted_by(n_counted) {
+            return false;
+        }
+        let n_timeouts = self.timeout_streaks.length_with(delivery);
+        policy.retry_of(delivery, self.is_broadcast, n_timeouts).is_exhausted_by(n_counted)
     }
 
     /// Sends the last report of the batch if the batch has ended. Returns whether it has.
@@ -105,9 +119,15 @@ impl WorkerParts {
             );
             return DeliveryResult::Reacted(Vec::new());
         }
-        let policy = self.policy_of(delivery);
+        let n_timeouts = if class == FailureClass::Timeout {
+            self.timeout_streaks.extend(delivery)
+        } else {
+            self.timeout_streaks.end(delivery);
+            0
+        };
+        let retry = self.policy_of(delivery).retry_of(delivery, self.is_broadcast, n_timeouts);
         let mut rng = self.rng.lock();
-        match decide(&policy.retry_of(delivery), delivery.n_counted(), &mut *rng) {
+        match decide(&retry, delivery.n_counted(), &mut *rng) {
             RetryDecision::Again { after } => DeliveryResult::Retry { after, class, message },
             RetryDecision::Dead => {
                 self.stop_retrying(delivery, DeadReason::AttemptsExhausted, class, message)
@@ -413,31 +433,24 @@ impl WorkerEvents {
             let reason = "the event is a tombstone, which its handler does not accept".to_owned();
             return DeliveryResult::Skipped { reason };
         }
-        match self.parts.policy_of(delivery).last_resort(delivery) {
-            OnMaxAttempts::DeadLetter => {
-                DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message, trace: None }
-            }
-            OnMaxAttempts::PauseKey => {
-                DeliveryResult::Retry { after: Duration::MAX, class: FailureClass::Error, message }
-            }
-        }
+        self.mismatched(delivery, DeadReason::Undecodable, message)
     }
 
-    /// Result of an event whose type has a handler only for another version or topic: a dead letter, or a paused key
-    /// for stateful work in progress.
+    /// Result of an event that no handler can take, for example because its type has a handler only for another version
+    /// or topic: a dead letter or a paused key, as the policy says.
     pub fn mismatched(
         &self,
         delivery: &Delivery,
         reason: DeadReason,
         message: String,
     ) -> DeliveryResult {
-        // The type proves nothing here, because any publisher can use that of a timer.
-        let topic = self.parts.publisher.topic_name(delivery.topic);
-        let has_begun = delivery.has_steps() || topic.is_some_and(|name| name.is_timer_topic());
-        if has_begun && delivery.row.is_some() {
-            DeliveryResult::Retry { after: Duration::MAX, class: FailureClass::Error, message }
-        } else {
-            DeliveryResult::DeadLetter { reason, message, trace: None }
+        match self.parts.policy_of(delivery).last_resort(delivery) {
+            OnMaxAttempts::DeadLetter => {
+                DeliveryResult::DeadLetter { reason, message, trace: None }
+            }
+            OnMaxAttempts::PauseKey => {
+                DeliveryResult::Retry { after: Duration::MAX, class: FailureClass::Error, message }
+            }
         }
     }
 

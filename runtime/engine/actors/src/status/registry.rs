@@ -14,6 +14,7 @@ use tidings_types::layout::acks::cut_message;
 use tidings_types::name::GroupName;
 
 use crate::delivery::worker_inbox::WorkerInbox;
+use crate::service::timeout_streaks::TimeoutStreaks;
 use crate::status::decode_failures::DecodeFailures;
 
 /// Stands for every key hash, among the keys that an error text may quote.
@@ -111,6 +112,7 @@ pub struct ServiceStatus {
     /// The events that it acknowledges without a handler, on purpose.
     pub ignored: EventFilters,
     pub decode_failures: Arc<DecodeFailures>,
+    pub timeout_streaks: Arc<TimeoutStreaks>,
     /// The children, in start order.
     pub children: Vec<ChildStatus>,
 }
@@ -133,6 +135,7 @@ impl ServiceStatus {
             handled: None,
             ignored: EventFilters::default(),
             decode_failures: Arc::default(),
+            timeout_streaks: Arc::default(),
             children: Vec::new(),
         }
     }
@@ -235,6 +238,11 @@ impl ServiceRegistry {
     /// The decode failures that the workers of a service share.
     pub fn decode_failures(&self, group: &GroupName) -> Arc<DecodeFailures> {
         self.lock().get(group).map(|it| Arc::clone(&it.decode_failures)).unwrap_or_default()
+    }
+
+    /// The timeout streaks that the workers of a service share.
+    pub fn timeout_streaks(&self, group: &GroupName) -> Arc<TimeoutStreaks> {
+        self.lock().get(group).map(|status| Arc::clone(&status.timeout_streaks)).unwrap_or_default()
     }
 
     /// Replaces the texts of the crashes, decode failures and progress that events of erased keys have caused.

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tidings_types::ask::is_answers_type;
 use tidings_types::disk_quota::Emission;
-use tidings_types::event::is_timer_type;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::DeadReason;
@@ -89,12 +87,6 @@ impl Delivery {
     /// Whether earlier attempts have recorded steps.
     pub const fn has_steps(&self) -> bool {
         self.has_steps
-    }
-
-    /// Whether dropping the event would leave a business process half done: it has started a step, is a timer, or
-    /// carries an ask's answers.
-    pub fn is_work_in_progress(&self) -> bool {
-        self.has_steps || is_timer_type(self.event.kind()) || is_answers_type(self.event.kind())
     }
 
     /// The attempts that count against the retry policy, including this one.

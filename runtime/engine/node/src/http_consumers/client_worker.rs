@@ -94,6 +94,8 @@ impl ClientWorker {
             reports: ReportSender::new(group, pubsub.clone()),
             member_lease: Arc::clone(instance.member_lease()),
             policy: Arc::new(|_, _| HandlerPolicy::default()),
+            is_broadcast: consumer.plan.is_broadcast,
+            timeout_streaks: instance.registry().timeout_streaks(&consumer.group),
             decode_failures: instance.registry().decode_failures(&consumer.group),
             clock: Arc::clone(instance.clock()),
             publisher: instance.publisher(),
@@ -191,7 +193,9 @@ impl ClientWorker {
                         worker: self.parts.worker,
                         position,
                         is_last_attempt: delivery.given_up.is_none()
-                            && handler.is_some_and(|it| it.policy.is_last_attempt(delivery)),
+                            && handler.is_some_and(|handler| {
+                                self.parts.is_last_attempt(&handler.policy, delivery)
+                            }),
                         max_silence: handler.map_or(Duration::ZERO, |it| it.max_silence),
                     });
                     Step::Leased

@@ -274,8 +274,8 @@ impl GroupProblems<'_> {
         let detail = format!(
             "{} The circuit breaker for {} is open: retries wait and failures do not use up attempts, but new events \
              still get their first attempt. Fix the cause; the first success closes the breaker. If only these \
-             events are bad, `tidings service resume {name}` makes their attempts count again, so they become dead \
-             letters.",
+             events are bad, give them up with `tidings service dead-letter`, or close the breaker with `tidings \
+             service resume {name}`.",
             self.pending(),
             kinds.join(", ")
         );

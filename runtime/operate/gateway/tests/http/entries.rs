@@ -5,7 +5,7 @@ use tidings_types::limits::{
     KEY_BYTES_MAX, STATE_BYTES_MAX, STORE_PAGE_BYTES_MAX, STORE_PAGE_ITEMS_MAX,
 };
 
-use crate::common::{Answer, Served, pause};
+use crate::common::{Answer, Served};
 use crate::leases::{publish, wait_for_group};
 use crate::roles::Person;
 use crate::served;
@@ -123,7 +123,7 @@ fn a_node_without_a_leader_answers_only_for_the_revision_that_it_has() {
 }
 
 #[test]
-fn a_page_ends_at_its_size_and_a_too_large_entry_is_a_dead_letter() {
+fn a_page_ends_at_its_size_and_a_too_large_entry_pauses_its_key() {
     let node = served();
     let mail = Service::start(&node, "mail", &stateful());
     let value = "x".repeat(STORE_PAGE_BYTES_MAX * 2 / 3);
@@ -135,12 +135,11 @@ fn a_page_ends_at_its_size_and_a_too_large_entry_is_a_dead_letter() {
     }
 
     let set = json!({"d": 1, "e": "x".repeat(STATE_BYTES_MAX)});
-    commit(&node, &mail, json!({"state": 1, "maps": {"open": {"set": set}}}));
-    let dead = || node.get("/v1/services/mail/dead/users/1");
-    assert!((0..3_000).any(|_| dead().status == 200 || pause()));
-    assert!(
-        dead().json()["message"].as_str().unwrap().contains(r#"the entry "e" of the map open"#)
-    );
+    publish(&node, &["ann"]);
+    mail.lease().report(json!({"state": 1, "maps": {"open": {"set": set}}}));
+    wait_for_group(&node, "paused_events", &json!(1));
+    let error = node.get("/v1/services/mail").json()["last_error"].take();
+    assert!(error.as_str().unwrap().contains(r#"the entry "e" of the map open"#), "{error}");
     let page = read(&node, &json!({"from": "d", "with_state": true})).json();
     assert_eq!(json!([page["entries"], page["count"], page["state"]]), json!([[], 3, null]));
 }

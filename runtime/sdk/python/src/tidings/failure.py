@@ -30,7 +30,7 @@ class Fatal(Exception):
 class Unstorable(Fatal):
     """The library refuses a state, an entry, an emitted event, a reply, an ask or its answers.
 
-    The author has not chosen a dead letter, so with `pause_key` the key is paused instead.
+    The author has not chosen a dead letter, so `on_max_attempts` decides what happens.
     """
 
 

@@ -28,7 +28,7 @@ impl StateCx {
     /// Each request is [emitted](Cx::emit) like any event. After `timeout`, which is at most 90 days, the missing
     /// answers count as timeouts. If the service does not subscribe to the request's topic, the attempt fails.
     ///
-    /// The handled event becomes a dead letter in the same cases as for `emit`, and also if:
+    /// The handled event pauses its key in the same cases as for `emit`, and also if:
     /// - No handler in the plan takes the answers to all of the ask's request types, or one call makes more than 1,000
     ///   asks.
     /// - A request [has an ID](crate::event::Event::with_id).
@@ -74,7 +74,7 @@ impl Ask<'_> {
     }
 
     /// Attaches a value that [returns with the answers](crate::answers::Answers::context), such as a ticket. The handled
-    /// event becomes a dead letter if it cannot be encoded as JSON, or exceeds 64 KiB.
+    /// event pauses its key if it cannot be encoded as JSON, or exceeds 64 KiB.
     pub fn with_context(self, context: impl Serialize) -> Self {
         self.cx.emitted.set_ask_context(&context);
         self

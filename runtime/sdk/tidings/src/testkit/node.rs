@@ -37,7 +37,7 @@ use crate::service::Service;
 use crate::state::Stateful;
 use crate::step_probe::{FailStep, StepProbe, TestStep};
 use crate::testkit::builder::TestBuilder;
-use crate::testkit::caller::{Caller, PAGE_EVENTS, SETTLE_TIMEOUT, is_settled};
+use crate::testkit::caller::{Caller, PAGE_EVENTS, SETTLE_TIMEOUT, assert_may_settle, is_settled};
 use crate::workflow::RunHandle;
 
 pub use cluster::TestCluster;
@@ -143,6 +143,9 @@ impl TestBuilder<TestNode> {
         network: Option<TestNetwork>,
         stopped: StoppedNode,
     ) -> TestNode {
+        if let Some(error) = &self.restart_error {
+            panic!("{error}");
+        }
         let StoppedNode { disk, data, stopped } = stopped;
         pause();
         let path = data.path().to_owned();
@@ -224,8 +227,8 @@ impl TestNode {
     /// reach those.
     ///
     /// # Panics
-    /// If the service does not exist after a minute, or events are unsettled after an hour. The message shows the
-    /// service's status.
+    /// If the service does not exist or has a paused key after a minute, or events are unsettled after an hour, as an
+    /// event that keeps failing is. The message shows the error and the service's status.
     pub async fn wait_until_settled(&self, service: &str) {
         let mut waited = Duration::ZERO;
         let mut backoff = Backoff::new(POLL_MIN, POLL_MAX);
@@ -237,7 +240,7 @@ impl TestNode {
             if found.is_none() && waited >= JOIN_TIMEOUT {
                 self.assert_group_exists(service).await;
             }
-            assert!(waited < SETTLE_TIMEOUT, "service {service} is not settled: {found:?}");
+            assert_may_settle(service, found.as_ref(), waited);
             let poll = backoff.next_delay();
             sleep(poll).await;
             waited += poll;

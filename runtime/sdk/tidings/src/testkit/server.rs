@@ -32,7 +32,7 @@ use crate::service::Service;
 use crate::state::Stateful;
 use crate::step_probe::{FailStep, StepProbe, TestStep};
 use crate::testkit::builder::TestBuilder;
-use crate::testkit::caller::{Caller, PAGE_EVENTS, SETTLE_TIMEOUT, is_settled};
+use crate::testkit::caller::{Caller, PAGE_EVENTS, assert_may_settle, is_settled};
 use crate::testkit::child_node::ChildNode;
 use crate::workflow::RunHandle;
 
@@ -210,7 +210,7 @@ impl TestServer {
     /// does not wait for timers or scheduled events.
     ///
     /// # Panics
-    /// If the service does not exist, or events are unsettled after an hour has been skipped; and as
+    /// If the service does not exist, a key is paused, or events are unsettled after an hour has been skipped; and as
     /// [`advance`](Self::advance).
     pub async fn wait_until_settled(&self, service: &str) {
         let mut skipped = Duration::ZERO;
@@ -220,7 +220,7 @@ impl TestServer {
             if is_settled(&found) {
                 return;
             }
-            assert!(skipped < SETTLE_TIMEOUT, "service {service} is not settled: {found:?}");
+            assert_may_settle(service, Some(&found), skipped);
             self.advance(SETTLE_STEP).await;
             skipped += SETTLE_STEP;
         }

@@ -58,7 +58,7 @@ impl Service for Tickets {
     const NAME: &'static str = "tickets";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::drawn).on(Self::printed)
+        plan.on(Self::drawn).on(Self::printed.on_max_attempts(DeadLetter))
     }
 }
 

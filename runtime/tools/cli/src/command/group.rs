@@ -294,6 +294,7 @@ async fn list_retrying(client: &NodeClient, output: &Output, group: &str) -> Res
             output.next(&[
                 &format!("tidings service retry {group} {event_ref}"),
                 &format!("tidings service retry {group} --all"),
+                &format!("tidings service dead-letter {group} {event_ref} --reason skipped"),
             ]);
         }
     }

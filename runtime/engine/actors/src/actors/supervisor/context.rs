@@ -40,6 +40,8 @@ impl SupervisorContext {
             reports: ReportSender::new(group, process.pubsub().clone()),
             member_lease: Arc::clone(process.member_lease()),
             policy: Arc::clone(&spec.policy),
+            is_broadcast: spec.is_broadcast,
+            timeout_streaks: process.registry().timeout_streaks(&self.env.group),
             decode_failures: process.registry().decode_failures(&self.env.group),
             clock: Arc::clone(process.clock()),
             publisher: self.env.publisher.clone(),
@@ -71,23 +73,23 @@ pub(crate) async fn join_group(
         types,
         credential: None,
     };
-    // If no other process can run the group, no other version of the service can handle an event.
-    let is_only_member = is_broadcast || process.profile().timeout_factor.is_none();
     if is_sending_bridge {
         process.cluster().catch_up().await?;
     }
-    if is_only_member || is_sending_bridge {
+    // A broadcast service has a group in each process, so an operator could hardly forget a type in all of them.
+    if is_broadcast || is_sending_bridge {
         let add_handled = create(DeclaredTypes::Add(handled.clone()));
         process.cluster().forget_retired_types(&name, &handled, add_handled).await?;
     }
     let types =
-        if is_only_member { DeclaredTypes::Replace(handled) } else { DeclaredTypes::Add(handled) };
+        if is_broadcast { DeclaredTypes::Replace(handled) } else { DeclaredTypes::Add(handled) };
     let CommandReply::Group(group, former_names) = process.pubsub().run(create(types)).await?
     else {
         return Err(CommandError::Unknown.into());
     };
     process.catalog().groups.set_former_names(&name, former_names);
     for (topic, schema) in schemas {
+        process.check_schema(&topic, &schema).await?;
         process.register_schema(topic, schema).await?;
     }
     // From here on, this process must know the group and its topics.

@@ -7,6 +7,7 @@ use tidings_core::worker_batches::{BatchId, FinalError};
 use tidings_link::Body;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence};
+use tidings_types::layout::headers::Origin;
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::version::ClusterVersion;
@@ -23,9 +24,12 @@ use crate::process::{ProcessHandle, Profile, Runtimes};
 use crate::time::clock::RuntimeClock;
 
 fn delivery(offset: u64) -> Delivery {
+    delivery_with(offset, b"", b"")
+}
+
+fn delivery_with(offset: u64, key: &[u8], headers: &[u8]) -> Delivery {
     let mut builder = RecordsBuilder::with_capacity(0);
-    let event =
-        NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 0, headers: b"", payload: b"" };
+    let event = NewEvent { id: "e", kind: "t.v1", key, time_ms: 0, headers, payload: b"" };
     builder.push(&event);
     let records = builder.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));
     let event = Records::parse(records).unwrap().events().next().unwrap().unwrap();
@@ -70,6 +74,8 @@ fn worker_events(process: &ProcessHandle, source: Option<Arc<dyn EventSource>>) 
         inbox: Arc::new(WorkerInbox::new()),
         slot: Arc::new(process.running_file().slot(group)),
         reports: ReportSender::new(group, process.pubsub().clone()),
+        is_broadcast: false,
+        timeout_streaks: Arc::default(),
         decode_failures: Arc::default(),
         member_lease: Arc::default(),
         policy: Arc::new(|_, _| unreachable!("no event fails")),
@@ -172,41 +178,118 @@ async fn a_possible_poison_event_that_is_reported_is_not_blamed_for_the_next_cra
     assert_eq!(open().1, []);
 }
 
-#[test]
-fn work_in_progress_is_retried_for_a_day_unless_options_say_otherwise() {
-    let failing = |hours: u64| Delivery {
+/// The 500th attempt of an event in a stateful service, after it has failed for this many hours.
+fn failing(hours: u64) -> Delivery {
+    Delivery {
         attempt: 500,
         failing_for: Duration::from_secs(hours * 3_600),
-        has_steps: true,
         row: Some(Arc::default()),
-        ..delivery(0)
-    };
-    let plain = Delivery { has_steps: false, ..failing(0) };
-    let stateless = Delivery { row: None, ..failing(24) };
-    let mut policy = HandlerPolicy::default();
-    assert!(!policy.is_last_attempt(&failing(23)));
-    assert!(policy.is_last_attempt(&failing(24)) && policy.is_last_attempt(&plain));
-    let after_outage = Delivery { n_uncounted: 499, ..failing(48) };
-    assert!(!policy.is_last_attempt(&after_outage));
-    assert_eq!(policy.last_resort(&failing(24)), OnMaxAttempts::PauseKey);
-    assert_eq!(
-        [plain, stateless].map(|it| policy.last_resort(&it)),
-        [OnMaxAttempts::DeadLetter; 2]
-    );
+        ..delivery_with(0, b"7", b"")
+    }
+}
 
-    policy.retry.attempts = Some(20);
-    policy.on_max_attempts = Some(OnMaxAttempts::DeadLetter);
-    assert!(policy.is_last_attempt(&failing(0)));
-    assert_eq!(policy.last_resort(&failing(0)), OnMaxAttempts::DeadLetter);
+async fn parts_with(policy: HandlerPolicy) -> WorkerParts {
+    let parts = worker_events(&unlinked_instance().await, None).parts;
+    WorkerParts { policy: Arc::new(move |_, _| policy), ..parts }
+}
+
+fn fate(parts: &WorkerParts, delivery: &Delivery, class: FailureClass) -> &'static str {
+    match parts.failure_result(delivery, class, String::new()) {
+        DeliveryResult::Retry { after: Duration::MAX, .. } => "paused",
+        DeliveryResult::Retry { .. } => "retried",
+        DeliveryResult::DeadLetter { .. } => "dead",
+        other => panic!("a failure has ended with {other:?}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_event_is_retried_for_a_day_and_then_pauses_a_stateful_key() {
+    let parts = parts_with(HandlerPolicy::default()).await;
+    let cases = [
+        (failing(23), "retried"),
+        (failing(24), "paused"),
+        (Delivery { row: None, ..failing(23) }, "retried"),
+        (Delivery { row: None, ..failing(24) }, "dead"),
+        // The circuit breaker was open, so these failures have used no attempts.
+        (Delivery { n_uncounted: 499, ..failing(48) }, "retried"),
+        // There is no key to pause.
+        (Delivery { event: delivery(0).event, ..failing(24) }, "dead"),
+    ];
+    for (delivery, expected) in cases {
+        for class in [FailureClass::Error, FailureClass::Panic] {
+            assert_eq!(fate(&parts, &delivery, class), expected, "{delivery:?}");
+        }
+        let is_last = parts.is_last_attempt(&HandlerPolicy::default(), &delivery);
+        assert_eq!(is_last, expected != "retried");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_option_overrides_only_its_own_default() {
+    let mut limited = HandlerPolicy::default();
+    limited.retry.attempts = Some(20);
+    assert_eq!(fate(&parts_with(limited).await, &failing(0), FailureClass::Error), "paused");
+
+    let on_max_attempts = Some(OnMaxAttempts::DeadLetter);
+    let parts = parts_with(HandlerPolicy { on_max_attempts, ..HandlerPolicy::default() }).await;
+    assert_eq!(fate(&parts, &failing(23), FailureClass::Error), "retried");
+    assert_eq!(fate(&parts, &failing(24), FailureClass::Error), "dead");
+
+    limited.retry.attempts = Some(100);
+    let parts = parts_with(limited).await;
+    for attempt in 1..100 {
+        let delivery = Delivery { attempt, ..failing(25) };
+        assert_eq!(fate(&parts, &delivery, FailureClass::Timeout), "retried");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn broadcasts_and_topics_at_a_broker_get_twenty_attempts_unless_a_step_has_started() {
+    let parts = parts_with(HandlerPolicy::default()).await;
+    let broadcast = WorkerParts { is_broadcast: true, ..parts.clone() };
+    let stateless = Delivery { row: None, ..failing(0) };
+    let origin = Origin::default().before(b"");
+    let copied = Delivery { event: delivery_with(0, b"7", &origin).event, ..failing(0) };
+    for (parts, delivery) in [(&broadcast, stateless), (&parts, copied)] {
+        let fate_of = |attempt, has_steps| {
+            fate(parts, &Delivery { attempt, has_steps, ..delivery.clone() }, FailureClass::Error)
+        };
+        assert_eq!(fate_of(19, false), "retried");
+        assert_eq!(fate_of(20, false), "dead");
+        assert_eq!(fate_of(20, true), "retried");
+    }
+}
+
+/// Timeouts must not end the retries early because errors came before them, and must end them although this process
+/// sees only every third attempt.
+#[tokio::test(start_paused = true)]
+async fn twenty_timeouts_in_a_row_end_the_retries() {
+    let parts = parts_with(HandlerPolicy::default()).await;
+    let attempt = |attempt| Delivery { attempt, ..failing(0) };
+    let last_timeout = |first: u32, step| {
+        (first..200).step_by(step).find(|&number| {
+            let is_last = parts.is_last_attempt(&HandlerPolicy::default(), &attempt(number));
+            let is_paused = fate(&parts, &attempt(number), FailureClass::Timeout) == "paused";
+            assert_eq!(is_last, is_paused, "attempt {number}");
+            is_paused
+        })
+    };
+    assert_eq!(last_timeout(1, 1), Some(20));
+    assert_eq!(last_timeout(21, 1), Some(21), "an operator's retry is one attempt");
+    assert_eq!(fate(&parts, &attempt(100), FailureClass::Error), "retried");
+    assert_eq!(last_timeout(101, 1), Some(120));
+    assert_eq!(last_timeout(1, 3), Some(22), "a step has renewed the attempts");
 }
 
 #[test]
-fn a_result_that_the_leader_rejects_pauses_only_work_in_progress() {
-    let given_up = Some(Arc::new(FinalError::new(DeadReason::Unstorable, String::new())));
-    let mut event = Delivery { given_up, row: Some(Arc::default()), ..delivery(1) };
+fn crashes_and_rejected_results_pause_only_a_stateful_key() {
     let policy = HandlerPolicy::default();
-    assert_eq!(policy.result_without_reaction(&event), Some(DeliveryResult::Reacted(Vec::new())));
-    event.has_steps = true;
-    let result = policy.result_without_reaction(&event);
-    assert!(matches!(result, Some(DeliveryResult::Retry { after: Duration::MAX, .. })));
+    for reason in [DeadReason::Unstorable, DeadReason::ProcessCrashed] {
+        let given_up = Some(Arc::new(FinalError::new(reason, String::new())));
+        let stateful = Delivery { given_up, ..failing(0) };
+        let result = policy.result_without_reaction(&stateful);
+        assert!(matches!(result, Some(DeliveryResult::Retry { after: Duration::MAX, .. })));
+        let result = policy.result_without_reaction(&Delivery { row: None, ..stateful });
+        assert_eq!(result, Some(DeliveryResult::Reacted(Vec::new())));
+    }
 }

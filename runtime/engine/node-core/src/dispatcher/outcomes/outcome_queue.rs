@@ -43,6 +43,11 @@ const TRANSACTION_BYTES_IN_FLIGHT_MAX: usize = 2 * TRANSACTION_BYTES_MAX;
 const DEAD_LETTERS_IN_FLIGHT_MAX: usize = 64;
 /// Pause after a dead letter that was refused or had no effect.
 const DEAD_LETTER_PAUSE_MS: u64 = 1_000;
+/// The least time between two proposals that have only the failures of events that keep failing. Thousands of such
+/// events would otherwise keep the disk syncing, and each healthy event would wait for one of those syncs.
+const FAILURE_INTERVAL_MS: u64 = 50;
+/// The failed attempts after which an event counts as one that keeps failing.
+const FAILURES_UNTIL_GATHERED: u32 = 5;
 
 /// Outcomes of one group that are not committed.
 #[derive(Debug, Default)]
@@ -60,6 +65,10 @@ pub(crate) struct OutcomeQueue {
     n_dead_letters_in_flight: usize,
     /// The time before which nothing is proposed.
     propose_after_ms: u64,
+    /// When acks or failures were last proposed.
+    acks_proposed_ms: u64,
+    /// The time until which the failures in `acks` wait for company. It is never later than their next attempts.
+    gather_until_ms: u64,
     /// The time before which no dead letter is proposed.
     dead_letters_after_ms: u64,
     /// Whether the epoch changed while transactions were proposed. The log may refuse these transactions, so new
@@ -103,6 +112,7 @@ impl OutcomeQueue {
     pub(crate) fn ack(&mut self, id: TrackedId, kind: AckKind, scheduler: &mut Scheduler) {
         scheduler.await_commit(id, Stage::Done);
         let tracked = scheduler.get(id);
+        self.gather_until_ms = 0;
         self.pending_acks(tracked.topic).acked.add(tracked.offset, tracked.type_hash, kind);
     }
 
@@ -159,6 +169,15 @@ impl OutcomeQueue {
         let tracked = scheduler.get(id);
         let offset = tracked.offset;
         let epoch = self.epoch;
+        if self.acks.is_empty() {
+            self.gather_until_ms = self.acks_proposed_ms + FAILURE_INTERVAL_MS;
+        }
+        self.gather_until_ms = match next {
+            NextAttempt::At(at_ms) if tracked.attempts() >= FAILURES_UNTIL_GATHERED => {
+                self.gather_until_ms.min(at_ms)
+            }
+            _ => 0,
+        };
         let failed_attempt = FailedAttempt { offset, epoch, class, is_counted, next, message };
         let pending = PendingFailure { id, delivery_id: tracked.delivery_id, failed_attempt };
         self.pending_acks(tracked.topic).failures.push(pending);
@@ -269,7 +288,7 @@ impl OutcomeQueue {
             return;
         }
         let is_due = if self.transactions.is_empty() {
-            self.n_acks_in_flight == 0
+            self.n_acks_in_flight == 0 && now_ms >= self.gather_until_ms
         } else {
             self.may_propose_transaction()
         };
@@ -327,6 +346,7 @@ impl OutcomeQueue {
             return;
         }
         self.n_acks_in_flight += 1;
+        self.acks_proposed_ms = turn.now_ms;
         let acks = Acks {
             group: turn.group,
             topic,
@@ -443,11 +463,12 @@ impl OutcomeQueue {
     }
 
     /// When proposals that have to wait can be made.
-    pub(crate) fn wakes_ms(&self) -> [Option<u64>; 2] {
+    pub(crate) fn wakes_ms(&self) -> [Option<u64>; 3] {
         let has_dead_letters = !self.dead_letters.is_empty();
         let has_any = has_dead_letters || !self.acks.is_empty() || !self.transactions.is_empty();
         [
             has_any.then_some(self.propose_after_ms),
+            has_any.then_some(self.gather_until_ms),
             has_dead_letters.then_some(self.dead_letters_after_ms),
         ]
     }

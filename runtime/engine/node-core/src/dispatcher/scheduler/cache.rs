@@ -37,6 +37,8 @@ const CLASS_RESERVE_KEYS: usize = 256;
 const SMALL_BACKLOG_EVENTS: usize = 8 * READ_AHEAD_EVENTS;
 /// A group is slow if its cache takes this long to turn over. A second read of each event then costs it no throughput.
 const SLOW_TURNOVER_MS: u64 = 500;
+/// The bytes that a read for a retry covers for each key that waits for such a read.
+const READ_BYTES_PER_RETRY: usize = 64;
 
 /// A read of a deferred event.
 #[derive(Debug)]
@@ -268,13 +270,25 @@ impl Scheduler {
                         group: turn.group,
                         topic: from.topic,
                         from: from.offset,
-                        max_bytes: READ_CHUNK_BYTES,
+                        max_bytes: self.load_bytes(kind),
                     });
                 }
             }
         }
         if self.cache.unreadable.is_some_and(|event| self.find(event).is_none()) {
             self.load_succeeded(turn);
+        }
+    }
+
+    /// The size of a read. Retries are due at random times, so the events after one retry are of use only if many other
+    /// retries are due too. A read always returns the block of its first event.
+    fn load_bytes(&self, kind: AttemptKind) -> usize {
+        match kind {
+            AttemptKind::First => READ_CHUNK_BYTES,
+            AttemptKind::Retry => {
+                let n_keys = self.table.queues().len(Queue::Load(kind));
+                (n_keys * READ_BYTES_PER_RETRY).min(READ_CHUNK_BYTES)
+            }
         }
     }
 

@@ -65,9 +65,10 @@ async fn key_has_a_row_only_while_it_needs_one() {
     );
 }
 
-/// Each limit must make a dead letter that names it, and leave the state as it was.
+/// Each limit must pause the key with an error that names it, and leave the state as it was. Without a key there is
+/// nothing to pause.
 #[tokio::test(start_paused = true)]
-async fn event_beyond_a_limit_becomes_a_dead_letter() {
+async fn event_beyond_a_limit_pauses_its_key() {
     let node = accounts().start().await;
     node.publish(told("ann", [note("kept")])).await;
     let timer = |name: String| Step::SetTimer(name, 1.secs());
@@ -75,15 +76,15 @@ async fn event_beyond_a_limit_becomes_a_dead_letter() {
         (told("ann", [note("x".repeat(300_000))]), "the limit is 262144"),
         (told("ann", (0..17).map(|n| timer(n.to_string())).collect::<Vec<_>>()), "limit of 16"),
         (told("ann", [timer(String::new())]), "1 to 128"),
-        (told("", [note("keyless")]), "has no key"),
     ];
     for (event, limit) in cases {
-        let offset = node.publish(event).await.offset.get();
-        node.wait_until_settled("accounts").await;
-        let dead_letters = node.dead_letters().await;
-        let message = &dead_letters.iter().find(|it| it.event.offset == offset).unwrap().message;
+        node.publish(event).await;
+        let message = crate::skip_paused_event(&node, "accounts").await;
         assert!(message.contains(limit), "{message}");
     }
+    node.publish(told("", [note("keyless")])).await;
+    node.wait_until_settled("accounts").await;
+    assert!(node.dead_letters().await.iter().any(|dead| dead.message.contains("has no key")));
     assert_eq!(node.state::<Accounts>("ann").await, lines(&["kept"]));
     assert_eq!(totals(&node).await.n_keys, 1);
 }
@@ -201,11 +202,13 @@ fn stateful_service_cannot_broadcast() {
 }
 
 #[tokio::test(start_paused = true)]
+#[should_panic(
+    expected = "paused its key: the handler has set a timer, but the plan has no handler"
+)]
 async fn timer_that_could_never_fire_is_an_error() {
     let node = TestNode::start(|| Planned::<2>).await;
     node.publish(told("ann", [])).await;
     node.wait_until_settled("planned").await;
-    assert!(format!("{:?}", node.dead_letters().await).contains("no handler that takes a `Timer`"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -148,8 +148,8 @@ async fn a_state_that_its_writer_cannot_read_is_not_stored() {
     let node = TestNode::start(|| Carts).await;
     let empty = state_after::<Carts>(node.publisher(), told("ann", [])).await;
     node.publish(told("ann", [note("book")])).await;
-    node.wait_until_settled("carts").await;
-    assert!(node.dead_letters().await[0].message.starts_with("the new state cannot be encoded"));
+    let message = crate::skip_paused_event(&node, "carts").await;
+    assert!(message.starts_with("the new state cannot be encoded"), "{message}");
     assert_eq!(node.state::<Carts>("ann").await, empty);
 }
 

@@ -25,10 +25,11 @@ pub struct RetryingEventView {
     pub message: String,
 }
 
-/// A group's timers, answers and events with steps that keep failing.
+/// A group's events that keep failing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StuckWork {
     pub n_events: u64,
+    pub first: TopicOffset,
     /// The last error text of the first one.
     pub message: String,
 }
@@ -120,7 +121,7 @@ impl SubscriptionQueries<'_> {
         })
     }
 
-    /// The work in progress that has been failing since the cluster time `since_ms` or longer, and is still retried.
+    /// The events that have been failing since the cluster time `since_ms` or longer, and are still retried.
     /// Searches at most `n_searched_max` failed events per topic.
     pub fn stuck_work(
         self,
@@ -129,7 +130,6 @@ impl SubscriptionQueries<'_> {
         n_searched_max: usize,
     ) -> Option<StuckWork> {
         let group = self.state.groups.get(&group)?;
-        let timer_topic = group.timer_topic(&self.state.topics);
         let unsettled = group.subscriptions.iter().flat_map(|(&topic, subscription)| {
             let events = subscription.failed_events().take(n_searched_max);
             events.map(move |(offset, failed)| (TopicOffset::new(topic, offset), failed))
@@ -146,13 +146,13 @@ impl SubscriptionQueries<'_> {
                 return true;
             }
             // A handler that asks to wait uses no attempts, and one failure may precede a long, healthy run.
-            let n_failures = failures.attempts.saturating_sub(failures.n_uncounted);
-            n_failures > 1 && (Some(event.topic) == timer_topic || !steps.is_empty())
+            failures.attempts.saturating_sub(failures.n_uncounted) > 1
         });
-        let (_, first) = stuck.next()?;
+        let (first, failed) = stuck.next()?;
         Some(StuckWork {
             n_events: 1 + stuck.count() as u64,
-            message: first.message.as_ref().to_owned(),
+            first,
+            message: failed.message.as_ref().to_owned(),
         })
     }
 

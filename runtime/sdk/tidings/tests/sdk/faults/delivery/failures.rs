@@ -99,14 +99,58 @@ async fn an_outage_that_follows_successes_makes_no_dead_letters() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lone_failing_event_becomes_a_dead_letter() {
-    version!(Reacts, |plan| plan.on(Jobs::one::<Job>).on_dead_letter(Jobs::react));
+async fn a_lone_failing_event_blocks_its_key_for_a_day_and_then_becomes_a_dead_letter() {
+    version!(Reacts, |plan| {
+        let backoff = Retry::exponential(30.mins()..=30.mins());
+        plan.on(Jobs::one::<Job>.retry(backoff)).on_dead_letter(Jobs::react)
+    });
     let calls = Calls::default();
     let node = calls.service::<Reacts>().start().await;
-    publish::<Job>(&node, keys("bad", 1, 0, Ending::Error)).await;
-    node.wait_until_settled(GROUP).await;
-    assert_eq!(calls.of("bad").len(), 20);
+    publish::<Job>(&node, keys("bad", 1, 0, Ending::Error).chain(one_key("bad0", 1, 0))).await;
+    node.advance(23.hours()).await;
+    assert_eq!((node.dead_letters().await.len(), calls.n_done("bad")), (0, 0));
+    node.advance(2.hours()).await;
+    assert_eq!((node.dead_letters().await.len(), calls.n_done("bad")), (1, 1));
     assert_eq!(calls.state().reactions, ["attempts_exhausted"]);
+}
+
+/// A failing read model holds up the other services of its process.
+#[tokio::test(start_paused = true)]
+async fn a_broadcast_service_gives_up_after_twenty_attempts() {
+    version!(Cache, |plan| plan.replay_on_start().on(Jobs::one::<Job>));
+    let calls = Calls::default();
+    let node = calls.service::<Cache>().start().await;
+    publish::<Job>(&node, keys("bad", 1, 0, Ending::Error)).await;
+    node.advance(6.mins()).await;
+    assert_eq!((calls.of("bad").len(), node.dead_letters().await.len()), (20, 1));
+}
+
+/// The failures must not cost a commit each, because every healthy event would wait for their syncs.
+#[tokio::test(start_paused = true)]
+async fn events_that_keep_failing_share_their_commits() {
+    version!(Eager, |plan| plan
+        .on(Jobs::one::<Job>.retry(Retry::exponential(1.secs()..=1.secs()))));
+    let calls = Calls::default();
+    let node = calls.service::<Eager>().start().await;
+    publish::<Job>(&node, keys("bad", 100, 0, Ending::Error)).await;
+    let counts = async || {
+        let applied = node.handle().read_state(|state| state.applied().get()).await.unwrap();
+        (applied, calls.of("bad").len() as u64)
+    };
+    // Each success lets the retries pass the circuit breaker.
+    let run_healthy_keys = async |n_seconds| {
+        for _ in 0..4 * n_seconds {
+            publish::<Job>(&node, keys("good", 1, 0, Ending::Done)).await;
+            sleep(250.millis()).await;
+        }
+    };
+    run_healthy_keys(5).await;
+    let before = counts().await;
+    run_healthy_keys(3).await;
+    let after = counts().await;
+    let n_entries = after.0 - before.0;
+    let n_failures = after.1 - before.1;
+    assert!(n_failures > 400 && n_entries < n_failures / 3, "{n_entries} for {n_failures}");
 }
 
 fn impatient<P: Version>(plan: Plan<Jobs<P>>, fate: OnMaxAttempts) -> Plan<Jobs<P>> {

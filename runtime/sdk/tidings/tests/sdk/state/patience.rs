@@ -1,4 +1,6 @@
-//! Work in progress is finished or visibly paused: timers, and events that have started a step.
+//! A failing event is finished or visibly paused, also if it is a timer or has started a step.
+
+mod orders;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -217,11 +219,11 @@ async fn a_key_shows_which_of_its_timers_are_dead_or_overdue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_version_after_a_step_pauses_its_key() {
+async fn a_step_waits_for_a_release_that_handles_its_event() {
     let mut outage = Outage::start(&[Action::ChargeInStep]).await;
     outage.node =
         TestNode::builder().service(|| NewBilling).start_on(outage.node.stop().await).await;
     sleep(12.secs()).await;
-    let problem = outage.problem(ProblemKind::PausedKeys).await.unwrap();
-    assert!(problem.contains("bill.due.v1 is unknown"), "{problem}");
+    assert!(outage.problem(ProblemKind::NoHandler).await.is_some());
+    assert!(outage.node.dead_letters().await.is_empty());
 }
