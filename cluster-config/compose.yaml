@@ -30,35 +30,41 @@ x-node: &node
 
 services:
   # Makes the certificates by which the nodes know each other, and ends. Existing certificates stay.
+  # Only this container sees ca.key and the keys of all nodes.
   certs:
     image: tidings
     build:
       context: ../target/release
       dockerfile: ../../packaging/Dockerfile
-    command: [tidings, node, certs, create]
+    # A new volume belongs to root.
+    user: root
+    command: [sh, -c, "tidings node certs create && chown -R 1000:1000 /certs"]
     environment: *settings
-    volumes: [certs:/certs]
+    volumes: [certs:/certs, n1-certs:/certs/n1, n2-certs:/certs/n2, n3-certs:/certs/n3]
 
   n1:
     <<: *node
     environment: {<<: *settings, TIDINGS_NODE__ID: 1}
-    volumes: [certs:/certs:ro, n1:/data]
+    volumes: [n1-certs:/certs/n1:ro, n1:/data]
     ports: ["127.0.0.1:7270:7270"]
 
   n2:
     <<: *node
     environment: {<<: *settings, TIDINGS_NODE__ID: 2}
-    volumes: [certs:/certs:ro, n2:/data]
+    volumes: [n2-certs:/certs/n2:ro, n2:/data]
     ports: ["127.0.0.1:7280:7270"]
 
   n3:
     <<: *node
     environment: {<<: *settings, TIDINGS_NODE__ID: 3}
-    volumes: [certs:/certs:ro, n3:/data]
+    volumes: [n3-certs:/certs/n3:ro, n3:/data]
     ports: ["127.0.0.1:7290:7270"]
 
 volumes:
   certs:
   n1:
+  n1-certs:
   n2:
+  n2-certs:
   n3:
+  n3-certs:

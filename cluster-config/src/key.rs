@@ -98,6 +98,15 @@ pub(crate) fn is_secret(key: &str) -> bool {
     }
 }
 
+/// Whether the value is a secret that protects something, or names the file of one.
+pub(crate) fn is_credential(key: &str) -> bool {
+    matches!(
+        *path(key),
+        [.., "credential" | "token" | "password" | "secret"]
+            | [.., "credential_file" | "credentials_file" | "password_file" | "secret_file"]
+    )
+}
+
 fn is_option(key: &str) -> bool {
     matches!(
         *path(key),

@@ -52,6 +52,12 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
         let wanted = format!("needs at least {TOKEN_BYTES_MIN} visible ASCII characters");
         check(key, is_token(token), wanted);
     }
+    // An error about that file would print its name.
+    check(
+        "credential_file",
+        !config.credential_file.to_string_lossy().starts_with("tidings:"),
+        "is a secret, not a path; set credential instead".to_owned(),
+    );
     check(
         "delivery.bytes",
         config.delivery.bytes == 0 || config.delivery.bytes >= DELIVERY_BYTES_MIN,
@@ -156,8 +162,8 @@ pub(crate) fn validate_instance(config: &Config) -> Vec<(&'static str, String)> 
             invalid.is_some(),
             "connect",
             format!(
-                "{:?} is not host:port, such as tidings:7272",
-                invalid.map_or("", String::as_str)
+                "{} is not host:port, such as tidings:7272",
+                quoted_url(invalid.map_or("", String::as_str))
             ),
         ),
         (

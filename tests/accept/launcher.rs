@@ -38,7 +38,9 @@ fn nodes_are_killed_and_revived() {
     shows("state", json!("ready"));
 
     assert_eq!(rows("chaos kill n1")[0]["pid"], up[0]["pid"]);
-    assert_eq!(rows("chaos kill n1")[0]["done"], "not_running");
+    let missed = cluster.command("chaos kill n1 -o json").exits_with(4);
+    assert_eq!(missed.json()[0]["done"], "not_running");
+    assert_contains(&missed.stderr, "inconclusive");
     shows("state", json!("stopped"));
     let revived = rows("chaos revive 1");
     assert_eq!(revived[0]["done"], "started");
@@ -198,7 +200,9 @@ fn unusable_token_changes_nothing() {
         cluster.run("topic ls");
     }
 
-    cluster.command("restart n1").env("TIDINGS_HTTP__TOKEN", "").text();
+    let error = cluster.command("restart n1").env("TIDINGS_HTTP__TOKEN", "").error();
+    assert_contains(&error, "is empty");
+    cluster.command("restart n1").text();
     assert_contains(&cluster.at(&[NODES[0]]).command("topic ls").error(), "T0212");
 }
 

@@ -54,6 +54,7 @@ mod instances;
 mod key_commands;
 mod languages;
 mod launcher;
+mod leaks;
 mod log_repair;
 mod lone_node;
 mod membership;

@@ -44,6 +44,8 @@ def test_nodes_and_a_service_keep_their_events_through_updates(compose: Compose)
     compose("compose.yaml", "up -d --no-build")
     for node in NODES:
         wait_until_healthy(f"tidings-{node}-1")
+        keys = run("podman", "exec", f"tidings-{node}-1", "find", "/certs", "-name", "*.key")
+        assert keys.split() == [f"/certs/{node}/tls.key"]
     create = "credential create welcome --consume welcome=users --server".split()
     credential = run(TIDINGS, *create, SERVERS, TIDINGS_HTTP__TOKEN=TOKEN)
     compose("compose.welcome.yaml", "up -d --no-build", WELCOME_CREDENTIAL=credential)

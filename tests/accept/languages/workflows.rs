@@ -292,6 +292,30 @@ pub(super) fn results_may_exceed_one_commit(it: &Deployment) {
     assert_eq!(run.emitted(), ["c"]);
 }
 
+/// The node remembers no ID that it has generated, so a request with such an ID reaches the library.
+pub(super) fn a_result_is_private_to_its_caller(it: &Deployment) {
+    let [ada, bob] = ["ada", "bob"].map(|name| {
+        let secret = it.cluster.printed(&format!("credential create {name} --publish scripts"));
+        move |path: &str, body: Option<&Value>| it.call_as(secret.trim(), path, body)
+    });
+    let events = "/v1/topics/scripts/events";
+    for (key, other, status, outcome) in
+        [("adas", &ada, "completed", "replied"), ("not-bobs", &bob, "", "failed")]
+    {
+        let mut run = Script::new(it, key);
+        let mut start = run.start_event("step a", "");
+        start.as_object_mut().unwrap().remove("id");
+        start["id"] = ada(events, Some(&start))["id"].take();
+        run.id = start["id"].as_str().unwrap().to_owned();
+        run.result();
+
+        let read = other(&format!("/v1/services/scripts/run/result?key={key}&id={}", run.id), None);
+        assert_eq!(read["status"].as_str().unwrap_or_default(), status, "{read}");
+        let answer = other(&format!("{events}?reply_from=scripts&wait_ms=30000"), Some(&start));
+        assert_eq!(answer["outcome"], outcome, "{answer}");
+    }
+}
+
 /// The three libraries must agree on every part of the stored format.
 pub(super) fn a_run_continues_in_another_language(language: Language) {
     let mut it = Deployment::on_one_node(language);

@@ -168,7 +168,7 @@ fn what_cannot_be_converted_is_rejected_with_a_way_forward() {
         [1, 2].map(|n| old.command(&format!("migrate erasures --backup {n} --data {n}")).end());
     let name = file.file_name().unwrap().to_str().unwrap();
     assert!(errors.iter().any(|ended| ended.code == Some(1) && ended.stderr.contains(name)));
-    assert_eq!(files(&old.0.folder.join("new")).len(), 1, "only its lock is left");
+    assert_eq!(files(&old.0.folder.join("new")).len(), 2, "LOCK and .gitignore");
 }
 
 #[test]

@@ -167,8 +167,8 @@ routes! {
         ListRuns(service) = GET "/v1/services/{service}/runs" for Viewer, query RunPageQuery => 200, json RunPage;
         /// Show a run with its timeline and its buffered signals.
         ShowRun(service) = GET "/v1/services/{service}/run" for Viewer, query RunSelector => 200, json RunDetail;
-        /// Get a run's status and result, and optionally wait for it to finish. A credential must be allowed to publish
-        /// the start event, or to read the service's state.
+        /// Get a run's status and result, and optionally wait for it to finish. A credential must have started the
+        /// run, or be allowed to read the service's state.
         WaitForRun(service) = GET "/v1/services/{service}/run/result" for Credential,
             query RunResultQuery => 200, json RunResultInfo;
         /// Continue a paused or retrying run now.

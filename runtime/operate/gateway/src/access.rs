@@ -1,9 +1,9 @@
 //! Access control: a token when one is configured, otherwise loopback only, or else a credential.
 //!
 //! Deny by default: with a token every path requires it, users' routes too; only the routes with
-//! [`Permission::Public`] are open. Without a token the node listens on loopback alone. Web pages
-//! in a local browser are then the threat: DNS rebinding lets them reach this machine under their own
-//! host name, so every host name but localhost is refused.
+//! [`Permission::Public`] are open. Without a token the node listens on loopback alone, and serves
+//! only its own account and root, which can read its files anyway. It also rejects those who borrow such an account:
+//! the clients of a proxy, and web pages, which DNS rebinding lets reach this machine under their own host name.
 //!
 //! A credential opens the routes that a service needs, and those of its role. It is checked even if the node needs no token.
 
@@ -22,9 +22,13 @@ use tidings_types::limits::TOKEN_BYTES_MIN;
 
 use crate::caller::{Action, Caller, invalid_secret};
 use crate::identity::Identity;
+use crate::local_accounts::LocalAccounts;
 use crate::params::{group, topic};
 use crate::problem::Problem;
 use crate::routes::Matched;
+
+/// The headers in which a proxy names its client.
+const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip"];
 
 /// The bearer token that requests must send.
 #[derive(Clone)]
@@ -44,23 +48,23 @@ impl fmt::Debug for Token {
     }
 }
 
-/// Checks the token or the host name of each request.
+/// Who is an operator.
 #[derive(Debug)]
-pub(crate) struct AccessControl {
-    token: Option<Token>,
+pub(crate) enum AccessControl {
+    /// Whoever sends this token.
+    Token(Token),
+    /// The node's own account and root, or every account if the system cannot tell them apart.
+    Local(Option<LocalAccounts>),
 }
 
 impl AccessControl {
-    pub(crate) fn new(token: Option<Token>) -> Self {
-        Self { token }
-    }
-
     /// Identifies the caller, or fails with the problem to respond with. A caller with a credential must
     /// still be [authorized](authorize).
     pub(crate) fn check(
         &self,
         permission: Permission,
         headers: &HeaderMap,
+        find_account: impl FnOnce(&LocalAccounts) -> Option<u32>,
     ) -> Result<Caller, Problem> {
         if permission == Permission::Public {
             return Ok(Caller::Operator);
@@ -68,16 +72,25 @@ impl AccessControl {
         let shown = bearer_token(headers);
         // Constant time, so that timing does not reveal a matching prefix. It may reveal the length.
         let is_token = |token: &Token, shown| bool::from(token.0.as_bytes().ct_eq(shown));
-        match (&self.token, shown) {
-            (Some(token), Ok(shown)) if is_token(token, shown) => Ok(Caller::Operator),
+        match (self, shown) {
+            (Self::Token(token), Ok(shown)) if is_token(token, shown) => Ok(Caller::Operator),
             (_, Ok(shown)) if shown.starts_with(Secret::PREFIX.as_bytes()) => {
                 let secret = String::from_utf8_lossy(shown).parse::<Secret>();
                 let malformed = |error| Problem::new(error_codes::NO_TOKEN, format!("{error}"));
                 secret.map(Caller::Service).map_err(malformed)
             }
-            (Some(_), Ok(_)) => Err(Problem::new(error_codes::NO_TOKEN, "token is not the node's")),
-            (Some(_), Err(problem)) => Err(problem),
-            (None, _) => check_host(headers).map(|()| Caller::Operator),
+            (Self::Token(_), Ok(_)) => {
+                Err(Problem::new(error_codes::NO_TOKEN, "token is not the node's"))
+            }
+            (Self::Token(_), Err(problem)) => Err(problem),
+            (Self::Local(accounts), _) => {
+                check_host(headers)?;
+                check_direct(headers)?;
+                if let Some(accounts) = accounts {
+                    check_account(accounts, find_account(accounts))?;
+                }
+                Ok(Caller::Operator)
+            }
         }
     }
 }
@@ -216,6 +229,29 @@ fn bearer_token(headers: &HeaderMap) -> Result<&[u8], Problem> {
     Ok(shown.trim_ascii())
 }
 
+fn check_account(accounts: &LocalAccounts, account: Option<u32>) -> Result<(), Problem> {
+    match account {
+        Some(account) if accounts.is_trusted(account) => Ok(()),
+        Some(account) => Err(stranger(&format!("comes from the account with the UID {account}"))),
+        None => Err(stranger("comes from no account of this machine")),
+    }
+}
+
+fn check_direct(headers: &HeaderMap) -> Result<(), Problem> {
+    match PROXY_HEADERS.into_iter().find(|name| headers.contains_key(*name)) {
+        Some(name) => Err(stranger(&format!("comes through a proxy, which has set {name}"))),
+        None => Ok(()),
+    }
+}
+
+fn stranger(origin: &str) -> Problem {
+    let detail = format!(
+        "the request {origin}, but a node without a token serves only direct calls from its own account and root; \
+         its owner can run `tidings credential create`, or set http.token"
+    );
+    Problem::new(error_codes::NO_TOKEN, detail)
+}
+
 fn check_host(headers: &HeaderMap) -> Result<(), Problem> {
     // HTTP/1.0 has no such header, and browsers always send it.
     let Some(host) = headers.get(header::HOST) else { return Ok(()) };
@@ -255,13 +291,13 @@ mod tests {
     }
 
     fn access() -> AccessControl {
-        AccessControl::new(Token::new(TOKEN.to_owned()))
+        AccessControl::Token(Token::new(TOKEN.to_owned()).unwrap())
     }
 
     fn status(access: &AccessControl, path: &str, name: HeaderName, value: &str) -> u16 {
         let headers = HeaderMap::from_iter([(name, HeaderValue::from_str(value).unwrap())]);
         access
-            .check(permission(path), &headers)
+            .check(permission(path), &headers, |_| None)
             .map_or_else(|problem| problem.status().as_u16(), |_| 200)
     }
 
@@ -271,7 +307,7 @@ mod tests {
     fn the_token_is_demanded_everywhere() {
         let access = access();
         for path in ["/v1/topics", "/metrics", "/users", "/", "/livez/x", "/uix", "/nothing"] {
-            let bare = access.check(permission(path), &HeaderMap::new());
+            let bare = access.check(permission(path), &HeaderMap::new(), |_| None);
             assert_eq!(bare.err().unwrap().status(), 401, "{path}");
             let ask = |value: &str| status(&access, path, header::AUTHORIZATION, value);
             assert_eq!(ask(&format!("Bearer {TOKEN}")), 200);
@@ -290,7 +326,7 @@ mod tests {
             }
         }
         for open in ["/livez", "/readyz", "/startupz", "/ui", "/ui/", "/ui/app.js", "/ui/a/b"] {
-            assert!(access.check(permission(open), &HeaderMap::new()).is_ok());
+            assert!(access.check(permission(open), &HeaderMap::new(), |_| None).is_ok());
         }
     }
 
@@ -318,7 +354,7 @@ mod tests {
     /// DNS rebinding: a page of another site whose host name points at this machine is refused.
     #[test]
     fn other_names_for_this_machine_are_refused() {
-        let access = AccessControl::new(None);
+        let access = AccessControl::Local(None);
         for (host, expected) in [
             ("127.0.0.1:7270", 200),
             ("localhost:7270", 200),
@@ -333,6 +369,32 @@ mod tests {
         ] {
             assert_eq!(status(&access, "/v1/topics", header::HOST, host), expected, "{host}");
         }
-        assert!(access.check(permission("/v1/topics"), &HeaderMap::new()).is_ok());
+        assert!(access.check(permission("/v1/topics"), &HeaderMap::new(), |_| None).is_ok());
+    }
+
+    /// A proxy that runs as root would otherwise open the node to all its clients.
+    #[test]
+    fn a_proxy_needs_a_token() {
+        for name in PROXY_HEADERS.map(HeaderName::from_static) {
+            let ask = |path| status(&AccessControl::Local(None), path, name.clone(), "10.0.0.7");
+            assert_eq!([ask("/v1/topics"), ask("/readyz")], [401, 200], "{name}");
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn other_and_unknown_accounts_need_a_credential_except_for_probes() {
+        let access = AccessControl::Local(LocalAccounts::open(([127, 0, 0, 1], 0).into()).unwrap());
+        let secret = format!("Bearer tidings:shop:{}", "0".repeat(64)).parse().unwrap();
+        let with_secret = HeaderMap::from_iter([(header::AUTHORIZATION, secret)]);
+        for account in [Some(u32::MAX - 1), None] {
+            let ask = |path, headers| access.check(permission(path), headers, |_| account);
+            let bare = HeaderMap::new();
+            for path in ["/v1/topics", "/v1/socket", "/metrics", "/users"] {
+                assert_eq!(ask(path, &bare).err().unwrap().status(), 401, "{path}");
+            }
+            assert!(ask("/readyz", &bare).is_ok());
+            assert!(matches!(ask("/v1/topics", &with_secret), Ok(Caller::Service(_))));
+        }
     }
 }

@@ -50,6 +50,8 @@ mod answered_by;
 
 mod routes;
 
+mod local_accounts;
+
 mod access;
 mod availability;
 

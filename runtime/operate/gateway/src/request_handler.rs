@@ -23,6 +23,7 @@ use crate::api::Api;
 use crate::audit::{self, RecentBackups};
 use crate::availability::{check_disk, explain_stall};
 use crate::forward;
+use crate::local_accounts::LocalAccounts;
 use crate::problem::Problem;
 use crate::routes::{DirectCall, Matched, router};
 use crate::socket;
@@ -131,7 +132,10 @@ impl RequestHandler {
         connection: &Connection,
     ) -> Result<(), Problem> {
         let node = self.admin.node();
-        let caller = self.access.check(matched.permission, &head.headers)?;
+        let find_account = |accounts: &LocalAccounts| {
+            connection.local_account(|client, server| accounts.owner_of(client, server))
+        };
+        let caller = self.access.check(matched.permission, &head.headers, find_account)?;
         let (caller, identity) =
             authorize(&caller, Target::of(matched, head.uri.path()), node).await?;
         if head.headers.get(CLUSTER).is_some_and(|meant| *meant != self.cluster) {

@@ -9,13 +9,14 @@ use tidings_admin::Admin;
 use tidings_http::server::{self, BindError, RunningServer, ServerOptions};
 
 use crate::access::{AccessControl, Token};
+use crate::local_accounts::LocalAccounts;
 use crate::request_handler::RequestHandler;
 use crate::ui_failover::NodeOrigins;
 
 /// Serves HTTP until `shutdown`: the node's routes, and users' routes at all other paths.
 ///
-/// Every request must send the `token`. Without a token, only loopback addresses are allowed. If the node drains, the
-/// gateway keeps serving until all leases have ended.
+/// Every request must send the `token`. Without a token, the node listens only on loopback, and serves its own account
+/// and root. If the node drains, the gateway keeps serving until all leases have ended.
 ///
 /// # Errors
 /// If the token is missing or invalid, if an address cannot be listened on, or if the certificate cannot be used.
@@ -26,7 +27,13 @@ pub fn serve(
     user_routes: Router,
     shutdown: BoxFuture<'static, ()>,
 ) -> Result<RunningServer, BindError> {
-    let access = AccessControl::new(checked_token(token, options.listen)?);
+    let address = options.listen;
+    let access = match checked_token(token, address)? {
+        Some(token) => AccessControl::Token(token),
+        None => AccessControl::Local(
+            LocalAccounts::open(address).map_err(|error| BindError::Io { address, error })?,
+        ),
+    };
     let handle = admin.node().clone();
     let origins = NodeOrigins::new(&options.node_origins);
     let handler = Arc::new(RequestHandler::new(access, origins, admin, user_routes));

@@ -16,8 +16,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
-use std::net::IpAddr;
-use std::sync::Arc;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -82,6 +82,9 @@ pub struct Connection {
     client: Arc<Client>,
     shared: Arc<Shared>,
     holder: watch::Sender<Option<Holder>>,
+    peer: SocketAddr,
+    local: SocketAddr,
+    account: OnceLock<Option<u32>>,
     _refill: Refill,
 }
 
@@ -124,7 +127,8 @@ impl Connections {
     }
 
     /// Adds an accepted connection as a guest.
-    pub(crate) fn add(&self, address: IpAddr) -> Connection {
+    pub(crate) fn add(&self, peer: SocketAddr, local: SocketAddr) -> Connection {
+        let address = peer.ip();
         let mut table = self.shared.table.lock();
         table.next_id += 1;
         let state = State {
@@ -141,6 +145,9 @@ impl Connections {
             client,
             shared: Arc::clone(&self.shared),
             holder: watch::Sender::default(),
+            peer,
+            local,
+            account: OnceLock::new(),
             _refill: HTTP.refill_on_drop(),
         }
     }
@@ -183,6 +190,15 @@ impl Connection {
             std::future::pending::<()>().await;
         }
         state.has_permit || self.take_permit()
+    }
+
+    /// The account of this machine that has opened the connection. `find` gets the client's address and the server's,
+    /// and is called once per connection.
+    pub fn local_account(
+        &self,
+        find: impl FnOnce(SocketAddr, SocketAddr) -> Option<u32>,
+    ) -> Option<u32> {
+        *self.account.get_or_init(|| find(self.peer, self.local))
     }
 
     /// Notes that the connection has left HTTP for another protocol.
@@ -333,9 +349,13 @@ mod tests {
     const NEAR: [u8; 4] = [127, 0, 0, 1];
     const FAR: [u8; 4] = [10, 0, 0, 1];
 
+    fn add(connections: &Connections, address: [u8; 4]) -> Connection {
+        connections.add((address, 50_000).into(), (NEAR, 7_270).into())
+    }
+
     /// New connections in their first request, which must get permits.
     async fn busy(connections: &Connections, address: [u8; 4], n: usize) -> Vec<Connection> {
-        let added: Vec<_> = (0..n).map(|_| connections.add(address.into())).collect();
+        let added: Vec<_> = (0..n).map(|_| add(connections, address)).collect();
         for connection in &added {
             assert!(connection.begin_request().await);
         }
@@ -351,11 +371,11 @@ mod tests {
     async fn addresses_have_their_quota() {
         let connections = Connections::new(16);
         let mut far = busy(&connections, FAR, 3).await;
-        assert!(!connections.add(FAR.into()).begin_request().await);
+        assert!(!add(&connections, FAR).begin_request().await);
         far.pop();
         far.extend(busy(&connections, FAR, 1).await);
         let near = busy(&connections, NEAR, 9).await;
-        assert!(!connections.add(NEAR.into()).begin_request().await, "four remain for guests");
+        assert!(!add(&connections, NEAR).begin_request().await, "four remain for guests");
         drop((far, near));
         assert_eq!(connections.n_open(), 0);
         let table = connections.shared.table.lock();
@@ -394,7 +414,7 @@ mod tests {
         let connections = Connections::new(4);
         let first = busy(&connections, NEAR, 3).await;
         first[1].end_request();
-        assert!(!connections.add(NEAR.into()).begin_request().await);
+        assert!(!add(&connections, NEAR).begin_request().await);
         sleep(IDLE_GRACE).await;
         let _next = busy(&connections, NEAR, 1).await;
         assert_eq!(first.iter().map(is_evicted).collect::<Vec<_>>(), [false, true, false]);
@@ -410,7 +430,7 @@ mod tests {
         socket.end_request();
         assert!(socket.resume());
         sleep(IDLE_GRACE).await;
-        assert!(!connections.add(NEAR.into()).begin_request().await);
+        assert!(!add(&connections, NEAR).begin_request().await);
 
         socket.end_request();
         sleep(IDLE_GRACE).await;
@@ -423,8 +443,8 @@ mod tests {
         let connections = Connections::new(4);
         let began = Instant::now();
         let permitted = busy(&connections, NEAR, 2).await;
-        let older = connections.add(NEAR.into());
-        let newer = connections.add(NEAR.into());
+        let older = add(&connections, NEAR);
+        let newer = add(&connections, NEAR);
         tokio::join!(connections.wait_for_capacity(), async move { older.evicted().await });
         assert!(began.elapsed() >= GUEST_GRACE);
         assert!(!is_evicted(&newer) && !permitted.iter().any(is_evicted));

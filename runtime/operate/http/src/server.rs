@@ -247,7 +247,8 @@ async fn accept(
                 backoff.reset();
                 // Drop the handles of closed connections.
                 while tasks.try_join_next().is_some() {}
-                let connection = connections.add(peer.ip());
+                let Ok(local) = stream.local_addr() else { continue };
+                let connection = connections.add(peer, local);
                 let responder = Arc::clone(responder);
                 let tls = listeners.tls.as_ref().filter(|_| audience == Audience::Operators);
                 tasks.spawn(serve_client(

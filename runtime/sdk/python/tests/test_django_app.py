@@ -158,10 +158,10 @@ def test_the_code_of_the_start_page_works_in_a_new_project(server: Server, tmp_p
         if Path(name).exists():
             assert Path(name).read_text().replace("my-service", "shop") == code, name
         Path(name).write_text(code)
-    port = server.port
-    run("manage.py", "makemigrations", "--check", DATABASE_PORT=port)
-    url = run("manage.py", "outboxurl", DATABASE_PORT=port)
-    assert url == f"postgresql://app@127.0.0.1:{port}/app\n"
-    output = run("manage.py", "test", "--settings", "config.settings", DATABASE_PORT=port)
+    database = {"DATABASE_HOST": "127.0.0.1", "DATABASE_PORT": server.port}
+    run("manage.py", "makemigrations", "--check", **database)
+    url = run("manage.py", "outboxurl", **database)
+    assert url == f"postgresql://app@127.0.0.1:{server.port}/app\n"
+    output = run("manage.py", "test", "--settings", "config.settings", **database)
     assert "Ran 3 tests" in output
-    assert "3 passed" in run("-m", "pytest", "--ds", "config.settings", DATABASE_PORT=port)
+    assert "3 passed" in run("-m", "pytest", "--ds", "config.settings", **database)

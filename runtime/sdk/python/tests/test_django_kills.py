@@ -41,6 +41,7 @@ setup = "{python} -m django_project migrate --run-syncdb"
 
 [env]
 DJANGO_SETTINGS_MODULE = "django_project.settings"
+DATABASE_HOST = "/tmp"
 DATABASE_PORT = "{database_port}"
 DATABASE_USER = "app"
 
@@ -59,7 +60,7 @@ consume = {{ ledger = ["orders"], receipts = ["bookings"] }}
 publish = ["bookings"]
 
 [outbox.app]
-url = "postgresql://app@127.0.0.1:{database_port}/app"
+url = "postgresql:///app?user=app&host=/tmp&port={database_port}"
 
 [dependencies.postgres]
 command = ["sh", "{template}/postgres.sh", "{{data_dir}}", "{{port}}"]
@@ -107,7 +108,7 @@ class Trial:
             self._is_over = True
 
     def query(self, sql: str) -> list[tuple[Any, ...]]:
-        with psycopg.connect(f"postgresql://app@127.0.0.1:{self.database_port}/app") as db:
+        with psycopg.connect(f"postgresql://app@%2Ftmp:{self.database_port}/app") as db:
             return db.execute(sql).fetchall()
 
     def notes(self, kind: str) -> Counter[str]:

@@ -51,3 +51,35 @@ impl<E: Event> Outgoing for E {
         }
     }
 }
+
+/// A borrowed event with other headers.
+pub(crate) struct Relabeled<'a> {
+    pub(crate) event: &'a dyn Outgoing,
+    pub(crate) headers: Vec<(String, String)>,
+}
+
+impl Outgoing for Relabeled<'_> {
+    fn event_type(&self) -> EventType {
+        self.event.event_type()
+    }
+
+    fn id(&self) -> Option<&str> {
+        self.event.id()
+    }
+
+    fn header_pairs(&self) -> &[(String, String)] {
+        &self.headers
+    }
+
+    fn write_key(&self, target: &mut String) {
+        self.event.write_key(target);
+    }
+
+    fn write_payload(&self, target: &mut Vec<u8>) -> Result<(), EncodeError> {
+        self.event.write_payload(target)
+    }
+
+    fn round_trip(&self, payload: &[u8], target: &mut Vec<u8>) -> Result<(), EncodeError> {
+        self.event.round_trip(payload, target)
+    }
+}

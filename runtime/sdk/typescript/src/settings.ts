@@ -7,12 +7,17 @@ import { type Duration, millis, monotonicMs } from "./time.js";
 export const VERSION = "0.1.0";
 /** A file with a secret or with authorities is read again after this time. */
 const REREAD_MS = 1_000;
+/** For a test node, which ignores it. It keeps the client from sending another cluster's credential. */
+export const TEST_TOKEN = "test";
 
 /** How a program reaches the cluster. The defaults suit `tidings serve` and `tidings up`. */
 export interface ClientOptions {
   /** URLs of nodes or proxies, tried in order. Default: `TIDINGS_CLIENT__SERVER`, or `http://127.0.0.1:7270`. */
   server?: string | readonly string[] | undefined;
-  /** A credential or token. Default: `TIDINGS_CLIENT__TOKEN`, `TIDINGS_CREDENTIAL` or `TIDINGS_CREDENTIAL_FILE`. */
+  /**
+   * A credential or token, which must not be empty. Default: `TIDINGS_CLIENT__TOKEN`, `TIDINGS_CREDENTIAL` or
+   * `TIDINGS_CREDENTIAL_FILE`.
+   */
   token?: string | undefined;
   /**
    * A PEM file with the CA certificates for `https`. Default: `TIDINGS_CLIENT__CA_FILE`, or Node.js's built-in list.
@@ -52,6 +57,11 @@ export class Settings {
 
   constructor(options: ClientOptions) {
     const server = options.server ?? (env.TIDINGS_CLIENT__SERVER || "http://127.0.0.1:7270");
+    // URLs appear in errors and logs, so they must have no part that could hold a secret.
+    if (/[@?#]/.test(String(server)))
+      throw new TypeError(
+        "the server's URL must have no user, password, query or fragment; pass a secret as the token",
+      );
     this.urls = String(server).split(",").map(checkedUrl);
     this.timeoutMs = millis(options.timeout ?? (env.TIDINGS_CLIENT__TIMEOUT || "10s"));
     this.transport = checkedTransport(
@@ -59,11 +69,10 @@ export class Settings {
     );
     this.program = options.program ?? programName();
     this.logger = options.logger ?? defaultLogger();
-    const open = (path?: string) => (path ? new RotatedFile(path, this.logger) : undefined);
-    this.#caFile = open(options.caFile ?? env.TIDINGS_CLIENT__CA_FILE);
-    this.#token =
-      options.token ?? (env.TIDINGS_CLIENT__TOKEN || env.TIDINGS_CREDENTIAL || undefined);
-    if (this.#token === undefined) this.#credentialFile = open(env.TIDINGS_CREDENTIAL_FILE);
+    const caFile = options.caFile ?? env.TIDINGS_CLIENT__CA_FILE;
+    if (caFile) this.#caFile = new RotatedFile(caFile, this.logger, (text) => text);
+    this.#token = tokenOf(options);
+    if (this.#token === undefined) this.#credentialFile = credentialFile(this.logger);
     this.#access = { headers: this.#headersWith(this.#token), ca: undefined };
   }
 
@@ -82,12 +91,12 @@ export class Settings {
     return {
       "content-type": "application/json",
       "user-agent": `${this.program.replace(/[^\w.-]/g, "_").slice(0, 64)} tidings-typescript/${VERSION}`,
-      ...(token && { authorization: `Bearer ${token.trim()}` }),
+      ...(token && { authorization: `Bearer ${token}` }),
     };
   }
 }
 
-/** A file that may be replaced while the program runs. An empty or unreadable file keeps the last text. */
+/** A file that may be replaced while the program runs. An empty or broken file keeps the last text. */
 class RotatedFile {
   readonly #path: string;
   #text: string;
@@ -97,9 +106,10 @@ class RotatedFile {
   constructor(
     path: string,
     private readonly logger: Logger,
+    private readonly parse: (text: string) => string,
   ) {
     this.#path = builtin("node:path").resolve(path);
-    this.#text = builtin("node:fs").readFileSync(this.#path, "utf8");
+    this.#text = parse(builtin("node:fs").readFileSync(this.#path, "utf8"));
   }
 
   text(maxAgeMs: number): string {
@@ -107,7 +117,7 @@ class RotatedFile {
     this.#readAt = monotonicMs();
     try {
       const text = builtin("node:fs").readFileSync(this.#path, "utf8");
-      if (text.trim()) this.#text = text;
+      if (text.trim()) this.#text = this.parse(text);
       this.#isBroken = false;
     } catch (error) {
       if (!this.#isBroken)
@@ -116,6 +126,37 @@ class RotatedFile {
     }
     return this.#text;
   }
+}
+
+function tokenOf(options: ClientOptions): string | undefined {
+  for (const [source, text] of [
+    ["the token", options.token],
+    ["TIDINGS_CLIENT__TOKEN", env.TIDINGS_CLIENT__TOKEN],
+    ["TIDINGS_CREDENTIAL", env.TIDINGS_CREDENTIAL],
+  ] as const)
+    if (typeof text === "string") return checkedToken(text, source);
+  return undefined;
+}
+
+function credentialFile(logger: Logger): RotatedFile | undefined {
+  const path = env.TIDINGS_CREDENTIAL_FILE;
+  if (path === undefined) return undefined;
+  // An error about the file would print its name.
+  if (!path.trim() || path.startsWith("tidings:")) {
+    const found = path.trim() ? "a secret" : "empty";
+    throw new TypeError(`TIDINGS_CREDENTIAL_FILE is ${found}, but it must be a path`);
+  }
+  return new RotatedFile(path, logger, (text) => checkedToken(text, `the file ${path}`));
+}
+
+/** The errors of `fetch` quote an invalid header, so none may get that far. `trim` removes a byte order mark too. */
+function checkedToken(text: string, source: string): string {
+  const token = text.trim();
+  if (!token)
+    throw new TypeError(`${source} is empty; give it a secret, or leave it out if you need none`);
+  if (!/^[ -~]+$/.test(token))
+    throw new TypeError(`${source} must contain only the secret: one line of ASCII text`);
+  return token;
 }
 
 function checkedTransport(text: string): "auto" | "http" {

@@ -301,7 +301,7 @@ suite("long jobs", () => {
         await cx.step("after", () => calls.push("after"));
         return (cx.state += by);
       });
-      const instance = start(jobs, { server: server.url, token: "", logger, timeout: "1m" });
+      const instance = start(jobs, { server: server.url, token: "test", logger, timeout: "1m" });
       try {
         await instance.whenReady();
         const job = await instance.client.publish(Add, { key: "a", by: 7 });
@@ -322,7 +322,7 @@ suite("long jobs", () => {
     { skip: Boolean(process.env.QUICK_TESTS) },
     async (t) => {
       const server = await restartable(t);
-      const client = new Client({ server: server.url, token: "", logger, timeout: "1m" });
+      const client = new Client({ server: server.url, token: "test", logger, timeout: "1m" });
       const child = startBlocking(t, server, { BLOCKING_TIMEOUT: "5m" });
       let output = "";
       child.stdout.on("data", (text) => (output += text));

@@ -32,6 +32,7 @@ test("only a handler that succeeds changes the state, also within a run", async 
       if (by === 40) throw new Fatal("fatal");
       if (by === 50 && cx.attempt === 1) throw new RetryIn("1m");
     },
+    { onMaxAttempts: "dead_letter" },
   );
   const all = [...Array(100).keys()];
   const published = await node.publishAll(Own, adds("a +/", ...all));
@@ -191,6 +192,7 @@ test("a hook sees each attempt, and a reaction follows the last one", async () =
   const failing = service("failing", { ...COUNT, retry: { attempts: 3 } })
     .around((cx, next) => next().finally(() => attempts.push(cx.attempt)))
     .on(Own, () => assert.fail("down"), {
+      onMaxAttempts: "dead_letter",
       onDeadLetter: (_, { reason, error }, cx) => cx.emit(Note, `${reason}: ${error}`),
     });
   await node.start(failing);
@@ -200,6 +202,25 @@ test("a hook sees each attempt, and a reaction follows the last one", async () =
     [attempts, await node.published(Note)],
     [[1, 2, 3], ["attempts_exhausted: down"]],
   );
+});
+
+test("an outage lets no later event pass a failing one", async () => {
+  const Own = Add.in("outage").withoutReply();
+  let isDown = true;
+  const lists = service("outage", { state: z.array(z.number()), initial: () => [] }).on(
+    Own,
+    ({ by }, cx) => {
+      if (by === 2 && isDown) throw new Error("the bank is down");
+      cx.state.push(by);
+    },
+  );
+  await node.start(lists);
+  await node.publishAll(Own, adds("a", 1, 2, 3));
+  await node.advance("6m");
+  assert.deepEqual(await node.state(lists, "a"), [1]);
+  isDown = false;
+  await node.advance("1m");
+  assert.deepEqual(await node.state(lists, "a"), [1, 2, 3]);
 });
 
 test("an emit that is too large fails its attempt", async () => {
@@ -319,7 +340,7 @@ test("a repeated event repeats its external effects, but not its state", async (
 
 test("a refused schema does not leave its previous version in force", async () => {
   const names = { topic: "changing", type: "c.v1", key: null };
-  const client = new Client({ server: node.url, token: "", logger: recordingLogger() });
+  const client = new Client({ server: node.url, token: "test", logger: recordingLogger() });
   await client.publish(event({ ...names, data: z.int() }), 1);
   await client.publish(event({ ...names, data: z.string(), jsonSchema: { type: 7 } }), "a");
 });

@@ -1,6 +1,5 @@
 //! The context that every command gets: global flags, output and configuration.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -289,8 +288,15 @@ pub fn parse_n_nodes(text: &str) -> Result<u16, String> {
 }
 
 fn read_token(path: PathBuf) -> Result<String, CliError> {
-    match fs::read_to_string(&path) {
-        Ok(token) => Ok(token.trim().to_owned()),
-        Err(error) => Err(CliError::File { path, reason: error.to_string() }),
+    // An error about that file would print its name.
+    if path.to_string_lossy().starts_with("tidings:") {
+        return Err(CliError::Usage {
+            what: "--token-file needs a path, but was given a secret".to_owned(),
+            help: "save the secret in a file, or pass it in TIDINGS_CLIENT__TOKEN",
+        });
+    }
+    match Secret::read(&path) {
+        Ok(token) => Ok(token.expose().trim_start().to_owned()),
+        Err(reason) => Err(CliError::File { path, reason }),
     }
 }

@@ -14,6 +14,7 @@ use tidings_config::file::file_of;
 use tidings_config::key::variable;
 use tidings_link::cluster::certs::{AUTHORITY, AUTHORITY_KEY};
 use tidings_link::cluster::partition::partitioned_nodes;
+use tidings_resources::private_dir::show_to_git;
 use tidings_types::cell::CELLS_MAX;
 use tidings_types::id::NodeId;
 
@@ -444,6 +445,7 @@ impl Cluster {
             let path = self.dir.join(name);
             removed(&path, fs::remove_file(&path))?;
         }
+        removed(&self.dir, show_to_git(&self.dir))?;
         // The removal fails if there are other files.
         let _ = fs::remove_dir(&self.dir);
         Ok(())

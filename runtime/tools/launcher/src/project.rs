@@ -212,6 +212,11 @@ impl From<DependencyTable> for ServiceTable {
 impl ProjectFile {
     /// Returns the file and its text, with each `{NAME.port}` replaced. `ports` replace the ports of the dependencies.
     fn parse(text: &str, ports: &[u16]) -> Result<(Self, String), String> {
+        // The parser's own text would quote the broken line, which may hold a secret.
+        if let Err(error) = toml::from_str::<toml::Table>(text) {
+            let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
+            return Err(format!("line {}: {}", before.split('\n').count(), error.message()));
+        }
         let parse = |text: &str| -> Result<Self, String> {
             let mut file: Self =
                 toml::from_str(text).map_err(|error| error.to_string().trim_end().to_owned())?;
@@ -591,6 +596,12 @@ mod tests {
 
     fn parse(text: &str) -> Result<Project, String> {
         Project::parse(text, "/shop/tidings.project.toml".into(), &[])
+    }
+
+    #[test]
+    fn a_syntax_error_names_its_line_without_quoting_it() {
+        let error = parse("[webhook.crm]\nsecret = \"whsec_sesame\n").unwrap_err();
+        assert!(error.starts_with("line 2: ") && !error.contains("sesame"), "{error}");
     }
 
     #[test]

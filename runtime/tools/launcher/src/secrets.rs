@@ -26,11 +26,15 @@ fn insert_with(
                 .map_err(|_| format!("the variable {name} is not valid UTF-8"))?,
             Some(("file", path)) => fs::read_to_string(dir.join(path))
                 .map_err(|error| format!("the file {path} cannot be read: {error}"))?
+                .trim_start_matches('\u{feff}')
                 .trim_end()
                 .to_owned(),
             // A password may have these characters.
             _ => ["${", reference, "}"].concat(),
         };
+        if value.trim().is_empty() {
+            return Err(format!("${{{reference}}} is empty, but must contain a secret"));
+        }
         filled.push_str(before);
         filled.push_str(&value);
         rest = after;
@@ -52,6 +56,8 @@ mod tests {
         assert_eq!(insert("a://${env:USER}:${file:key}@b").unwrap(), "a://ada:${env:USER}@b");
         assert_eq!(insert("x${y}${env:USER").unwrap(), "x${y}${env:USER");
         assert_eq!(insert("${env:OTHER}").unwrap_err(), "the variable OTHER is not set");
+        fs::write(dir.path().join("key"), "\n").unwrap();
+        assert!(insert("a://b:${file:key}@c").unwrap_err().starts_with("${file:key} is empty"));
         assert!(insert("${file:lost}").unwrap_err().starts_with("the file lost cannot be read"));
     }
 }

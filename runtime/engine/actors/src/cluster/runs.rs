@@ -33,9 +33,9 @@ pub enum RunLookupError {
         /// The run's ID.
         id: String,
     },
-    /// The credential can neither publish the start event nor run the service.
+    /// The credential has not started the run, and cannot run the service.
     #[error(
-        "credential {credential} may not start the workflows of service {service}, so it cannot read their results"
+        "credential {credential} has not started this run of service {service}; only a run's caller and the service's operators can read it"
     )]
     Forbidden {
         /// The credential's name.

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use thiserror::Error;
+use tidings_resources::private_dir;
 use tidings_types::id::{ClusterId, NodeId};
 use tidings_types::name::GroupOwner;
 
@@ -80,7 +81,7 @@ impl DataDir {
         if dir.join(NODE_FILE).exists() {
             return Err(DataDirError::OfNode { dir });
         }
-        let lock = fs::create_dir_all(&dir).and_then(|()| File::create(dir.join(LOCK_FILE)));
+        let lock = private_dir::create(&dir).and_then(|()| File::create(dir.join(LOCK_FILE)));
         match lock.map_err(TryLockError::Error).and_then(|lock| lock.try_lock().map(|()| lock)) {
             Ok(lock) => Ok(OpenDataDir { dir: self, _lock: Some(lock) }),
             Err(TryLockError::WouldBlock) => Err(DataDirError::InUse { dir }),

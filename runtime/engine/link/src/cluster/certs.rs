@@ -12,7 +12,7 @@
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -22,6 +22,7 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
 };
 use tidings_resources::descriptors::LINKS;
+use tidings_resources::private_dir;
 use tidings_types::id::{ClusterId, NodeId};
 use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject};
 use x509_parser::parse_x509_certificate;
@@ -159,11 +160,7 @@ pub(crate) fn read(path: &Path) -> Result<String, CertsError> {
 }
 
 fn create_dir(dir: &Path) -> Result<(), CertsError> {
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(dir)
-        .map_err(|problem| CertsError::Write { path: dir.to_owned(), problem })
+    private_dir::create(dir).map_err(|problem| CertsError::Write { path: dir.to_owned(), problem })
 }
 
 /// Replaces the file in one step, so that a crash leaves the old or the new file.

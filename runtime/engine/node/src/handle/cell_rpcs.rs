@@ -34,9 +34,12 @@ rpc!(AwaitRun, "await_run", Result<Option<FoundRun>, RunLookupError>);
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct FoundRun {
-    /// The start event's topic, which decides who may see the result.
+    /// The start event's topic.
     pub(crate) topic: String,
     pub(crate) result: RunResultInfo,
+    /// See [`Run::caller`](tidings_types::workflow::Run::caller).
+    #[serde(default)]
+    pub(crate) caller: Option<String>,
 }
 
 /// Reads the receiver's part of a page of keys.

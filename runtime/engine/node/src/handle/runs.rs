@@ -18,7 +18,7 @@ use tidings_types::layout::entries::store_key;
 use tidings_types::limits::KEY_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::seam::millis;
-use tidings_types::workflow::{RUNS_MAP, RunState, token};
+use tidings_types::workflow::{RUNS_MAP, RunState, SERVICE_CALLER_PREFIX, token};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -86,16 +86,19 @@ impl ServerParts {
                 }
             };
             match found {
-                Some(mut found) if found.result.status.is_finished() || wait.is_zero() => {
-                    let can_read_service =
-                        self.authorize_run_query(&query, Some(found.topic)).await?;
-                    // Unlike a run's outcome, an attempt's error is not meant for its caller.
-                    if !can_read_service && !found.result.status.is_finished() {
-                        found.result.error = None;
+                Some(mut found) => {
+                    let can_read_service = self.authorize_run_query(&query, Some(&found)).await?;
+                    if found.result.status.is_finished() {
+                        return Ok(found.result);
                     }
-                    return Ok(found.result);
+                    if wait.is_zero() {
+                        // Unlike a run's outcome, an attempt's error is not meant for its caller.
+                        if !can_read_service {
+                            found.result.error = None;
+                        }
+                        return Ok(found.result);
+                    }
                 }
-                Some(_) => {}
                 None if has_flushed => break,
                 None => {
                     self.flush_starts(&query.key).await?;
@@ -210,6 +213,10 @@ impl ServerParts {
             result: runs.with_id(&query.id).and_then(|run| run.result.clone()),
             error: view.info.error,
         };
+        let caller = match runs.with_id(&query.id) {
+            Some(run) => run.caller.clone(),
+            None => view.activation.as_ref().and_then(|start| start.caller.clone()),
+        };
         if !is_finished && !wait.is_zero() {
             let start = view.activation.filter(|event| event.role == Role::Start);
             let start_settled = async {
@@ -224,7 +231,7 @@ impl ServerParts {
                 () = start_settled => {}
             }
         }
-        Ok(Some(FoundRun { topic: view.info.topic, result }))
+        Ok(Some(FoundRun { topic: view.info.topic, result, caller }))
     }
 
     async fn watch_foreign_run(
@@ -286,23 +293,32 @@ impl ServerParts {
         self.replica.catch_up().await.map_err(RunLookupError::unavailable)
     }
 
-    /// Checks that the caller may publish to a run's topic. Until that is known, any of the service's topics will do.
-    /// Returns whether the caller may also read the service's state.
+    /// Checks that the credential is the run's caller, and may publish to its topic. Until the run is found, any of the
+    /// service's topics will do. Returns whether the credential may read the service's state, and so all its runs.
     async fn authorize_run_query(
         &self,
         query: &RunQuery,
-        topic: Option<String>,
+        run: Option<&FoundRun>,
     ) -> Result<bool, RunLookupError> {
         let Some(credential) = query.by.clone() else { return Ok(true) };
         let group = query.group.clone();
+        let topic = run.map(|run| run.topic.clone());
+        let caller = run.and_then(|run| run.caller.clone());
         let check = move |state: &StateMachine| {
             if state.credential(&credential).is_some_and(|it| it.permissions.may_join(&group)) {
                 return Ok(true);
             }
             let is_allowed = state.credential(&credential).is_some_and(|found| {
                 let may_publish = |name: &TopicName| found.permissions.may_publish(name);
+                let is_caller = |caller: String| match caller.strip_prefix(SERVICE_CALLER_PREFIX) {
+                    Some(service) => {
+                        GroupName::new(service).is_ok_and(|name| found.permissions.may_join(&name))
+                    }
+                    None => caller == credential.as_str(),
+                };
                 if let Some(topic) = topic {
-                    return TopicName::new(topic).is_ok_and(|name| may_publish(&name));
+                    return caller.is_none_or(is_caller)
+                        && TopicName::new(topic).is_ok_and(|name| may_publish(&name));
                 }
                 let Some(service) = state.groups().asked(&group) else { return true };
                 service

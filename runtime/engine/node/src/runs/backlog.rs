@@ -21,7 +21,9 @@ use tidings_types::ownership::CellFilter;
 use tidings_types::step::StepResult;
 use tidings_types::store::Table;
 use tidings_types::timer::timer_of;
-use tidings_types::workflow::{DeclaredWorkflow, PARENT_HEADER, RUN_HEADER, WORKFLOW_ANSWERS_TYPE};
+use tidings_types::workflow::{
+    DeclaredWorkflow, PARENT_HEADER, RUN_HEADER, WORKFLOW_ANSWERS_TYPE, caller_of,
+};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::sleep;
 
@@ -49,6 +51,8 @@ pub struct Unhandled {
     pub role: Role,
     /// Its [`PARENT_HEADER`].
     pub parent: Option<String>,
+    /// A start event's [caller](caller_of).
+    pub caller: Option<String>,
     /// When it was stored, or became a dead letter.
     pub since_ms: u64,
     pub stage: Stage,
@@ -167,6 +171,7 @@ impl WorkflowService {
             key: Bytes::copy_from_slice(event.key()),
             id: event.id().to_owned(),
             kind: event.kind().to_owned(),
+            caller: (role == Role::Start).then(|| caller_of(event)),
             role,
             parent: event.header(PARENT_HEADER).map(str::to_owned),
             since_ms,

@@ -10,7 +10,7 @@ mod with_client {
     use std::fs;
     use std::path::Path;
 
-    use tidings_config::config::RegistryConfig;
+    use tidings_config::config::{RegistryConfig, Secret};
     pub(crate) use tidings_registry::Registry;
     use tidings_registry::{Credentials, Options, Settings};
 
@@ -20,10 +20,16 @@ mod with_client {
         settings.options = options;
         settings.ca_pem = read("ca_file", &config.ca_file)?.map(String::into_bytes);
         if !config.user.is_empty() {
-            let in_file = read("password_file", &config.password_file)?;
-            let password = in_file.as_deref().map_or(config.password.expose(), str::trim_end);
+            let file = &config.password_file;
+            let password = if file.as_os_str().is_empty() {
+                config.password.clone()
+            } else {
+                Secret::read(file)
+                    .map_err(|why| format!("registry.password_file: {}: {why}", file.display()))?
+            };
             let user = config.user.clone();
-            settings.credentials = Some(Credentials::Basic { user, password: password.to_owned() });
+            let password = password.expose().to_owned();
+            settings.credentials = Some(Credentials::Basic { user, password });
         } else if !config.token.is_empty() {
             settings.credentials =
                 Some(Credentials::Bearer { token: config.token.expose().to_owned() });

@@ -27,6 +27,10 @@ _DRAIN_TIMEOUT_DEFAULT = 10.0
 _SECONDS_OF_UNITS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
 _DURATION_PART = r"(\d+(?:\.\d+)?) ?(ms|[smhdw]) *"
 
+_SECRET_PREFIX = "tidings:"
+# For a test node, which ignores it. It keeps the client from sending another cluster's credential.
+TEST_TOKEN = "test"
+
 _Value = TypeVar("_Value")
 
 
@@ -37,7 +41,7 @@ class Settings(TypedDict, total=False):
         server: Node URLs, as a list or a comma-separated string. The default is
             `TIDINGS_CLIENT__SERVER`, or else `http://127.0.0.1:7270`.
         token: A credential's secret. The default is `TIDINGS_CLIENT__TOKEN`, `TIDINGS_CREDENTIAL`,
-            or the content of `TIDINGS_CREDENTIAL_FILE`.
+            or the content of `TIDINGS_CREDENTIAL_FILE`. An empty one raises `ValueError`.
         ca_file: A PEM file with the CA certificates for HTTPS. The default is
             `TIDINGS_CLIENT__CA_FILE`, or else the system's trust store.
         program: The name that operators see. The default is the name of the main script.
@@ -67,8 +71,15 @@ class Access:
     @cached_property
     def headers(self) -> dict[str, str]:
         """The headers of an upgrade, and of each plain request."""
-        secret = {"authorization": f"Bearer {self.token.strip()}"} if self.token else {}
+        secret = {"authorization": f"Bearer {self.token}"} if self.token else {}
         return {"user-agent": self.user_agent, **secret}
+
+    @property
+    def credential(self) -> str | None:
+        """The name in a credential's secret. The cluster's token has none."""
+        if self.token and self.token.startswith(_SECRET_PREFIX) and self.token.count(":") == 2:
+            return self.token.split(":")[1]
+        return None
 
     @cached_property
     def tls(self) -> ssl.SSLContext:
@@ -87,9 +98,8 @@ class Nodes:
         self.current = random.choice(self.urls)
         self.program = settings.get("program") or program_name()
         product = re.sub(r"[^A-Za-z0-9._-]", "-", self.program)[:64]
-        token = settings.get("token", _token_of_environment())
-        token_file = os.getenv("TIDINGS_CREDENTIAL_FILE") if token is None else None
-        self._token_file = _RotatedFile(token_file, Path.read_text) if token_file else None
+        token = _token_of(settings)
+        self._token_file = _token_file_of_environment() if token is None else None
         ca_file = settings.get("ca_file", os.getenv("TIDINGS_CLIENT__CA_FILE"))
         self._ca_file = _RotatedFile(ca_file, _load_authorities) if ca_file else None
         self._access = Access(f"{product} tidings-python/{VERSION}", token, None)
@@ -175,14 +185,52 @@ def http_port_or_default(port: int | None) -> int | None:
 def _parse_urls(server: str | Sequence[str]) -> list[str]:
     listed = server.split(",") if isinstance(server, str) else server
     urls = list(dict.fromkeys(url.strip().rstrip("/") for url in listed))
+    # URLs appear in errors and logs, so they must have no part that could hold a secret.
+    if any(mark in url for url in urls for mark in "@?#"):
+        raise ValueError(
+            "the server's URL must have no user, password, query or fragment; "
+            "pass a secret as the token"
+        )
     parts = [urlsplit(url) for url in urls]
     if not urls or not all(url.scheme in ("http", "https") and url.hostname for url in parts):
         raise ValueError(f"the server is {server!r}, but it must be URLs such as {_SERVER_DEFAULT}")
     return urls
 
 
-def _token_of_environment() -> str | None:
-    return os.getenv("TIDINGS_CLIENT__TOKEN") or os.getenv("TIDINGS_CREDENTIAL") or None
+def _token_of(settings: Settings) -> str | None:
+    if "token" in settings:
+        token = settings["token"]
+        return None if token is None else _checked_token(token, "the token")
+    for name in ("TIDINGS_CLIENT__TOKEN", "TIDINGS_CREDENTIAL"):
+        if name in os.environ:
+            return _checked_token(os.environ[name], name)
+    return None
+
+
+def _token_file_of_environment() -> _RotatedFile[str] | None:
+    path = os.getenv("TIDINGS_CREDENTIAL_FILE")
+    if path is None:
+        return None
+    # An error about the file would print its name.
+    if not path.strip() or path.startswith(_SECRET_PREFIX):
+        found = "a secret" if path.strip() else "empty"
+        raise ValueError(f"TIDINGS_CREDENTIAL_FILE is {found}, but it must be a path")
+    return _RotatedFile(path, _load_token)
+
+
+def _load_token(path: Path) -> str:
+    # A `UnicodeDecodeError` would carry the file's content.
+    return _checked_token(path.read_text("utf-8", "replace"), f"the file {path}")
+
+
+def _checked_token(text: str, source: str) -> str:
+    """The errors of HTTP libraries quote an invalid header, so none may get that far."""
+    token = text.removeprefix("\N{BYTE ORDER MARK}").strip()
+    if not token:
+        raise ValueError(f"{source} is empty; give it a secret, or leave it out if you need none")
+    if not re.fullmatch("[ -~]+", token):
+        raise ValueError(f"{source} must contain only the secret: one line of ASCII text")
+    return token
 
 
 def _load_authorities(path: Path) -> ssl.SSLContext:

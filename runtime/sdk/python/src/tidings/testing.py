@@ -50,6 +50,7 @@ from .failure import Fatal, StepCancelled, StepFailed, describe
 from .instance import Instance, Runnable
 from .maps import Map, Name, Value
 from .run_handle import RunRef
+from .settings import TEST_TOKEN
 from .state import State
 from .ticket import Ticket, made_up_text, typed_ticket
 
@@ -101,7 +102,7 @@ class TestNode(AsyncClient):
     __test__ = False
 
     def __init__(self, url: str, repeats_every_event: bool) -> None:
-        super().__init__(server=url, token="", ca_file="")
+        super().__init__(server=url, token=TEST_TOKEN, ca_file="")
         self.url = url
         self._repeats_every_event = repeats_every_event
         self._step_probe = StepProbe()
@@ -142,7 +143,9 @@ class TestNode(AsyncClient):
 
     async def start_services(self, *services: Runnable) -> None:
         """Starts another instance with these services, and waits until it is ready."""
-        instance = Instance(*services, server=self.url, token="", ca_file="", drain_timeout=1)
+        instance = Instance(
+            *services, server=self.url, token=TEST_TOKEN, ca_file="", drain_timeout=1
+        )
         instance._http_port = None
         instance._repeats_every_event = self._repeats_every_event
         instance._step_probe = self._step_probe

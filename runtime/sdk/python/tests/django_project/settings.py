@@ -11,7 +11,7 @@ if DRIVER == "psycopg2":
 
 _POSTGRES: dict[str, Any] = {
     "ENGINE": "django.db.backends.postgresql",
-    "HOST": "127.0.0.1",
+    "HOST": os.getenv("DATABASE_HOST", "127.0.0.1"),
     "PORT": os.getenv("DATABASE_PORT"),
     "USER": os.getenv("DATABASE_USER", "postgres"),
     "NAME": os.getenv("DATABASE_USER", "postgres"),

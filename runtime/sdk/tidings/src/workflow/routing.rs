@@ -5,7 +5,7 @@ use tidings_types::timer::FiredTimer;
 use tidings_types::workflow::{
     AskResult, CANCEL_TIMER_PREFIX, Cancellation, EARLY_SIGNAL_KEPT_MS, EXPIRY_TIMER, Operation,
     PARENT_HEADER, RUN_HEADER, Run, RunState, SIGNALS_TIMER, Signal, TERMINATE_TIMER_PREFIX, Value,
-    WAKE_TIMER, token,
+    WAKE_TIMER, caller_of, token,
 };
 
 use crate::answers::read_page;
@@ -247,6 +247,7 @@ impl RunStore {
             dequeued_ms: None,
             finished_ms: None,
             parent: cx.header(PARENT_HEADER).map(str::to_owned),
+            caller: Some(caller_of(&cx.delivery.event)),
             tickets: Vec::new(),
             signal_tickets: Vec::new(),
             generation: 0,

@@ -15,7 +15,7 @@ use tidings_types::limits::REQUEST_OPEN_MAX;
 use tidings_types::ticket::Ticket;
 use tidings_types::workflow::{
     Cancellation, Expiry, FAILED_MAP, JOURNAL_MAP, OPEN_RUN_ENTRY, OPEN_RUN_MAP, QUEUE_MAP,
-    QUEUED_RUNS_MAX, QueuedRun, RUN_KEPT_MS, RUNS_MAP, Run, RunState, WAKE_TIMER, token,
+    QUEUED_RUNS_MAX, QueuedRun, RUN_KEPT_MS, RUNS_MAP, Run, RunState, WAKE_TIMER, caller_of, token,
 };
 
 use crate::cx::Cx;
@@ -121,6 +121,10 @@ impl RunStore {
     /// Gives the caller of a repeated start the existing run's result, now or when it finishes.
     pub(super) fn join(&mut self, mut run: Run) {
         let Some(ticket) = self.take_ticket() else { return };
+        let caller = caller_of(&self.cx.delivery.event);
+        if !caller.is_empty() && run.caller.as_ref().is_some_and(|starter| *starter != caller) {
+            return self.fail(&ticket, "this ID belongs to another caller's run; use another ID");
+        }
         if let Some(result) = result_of(&run) {
             return self.answer(&ticket, result);
         }

@@ -11,7 +11,7 @@ import { dataOf, isTombstone } from "../payload.js";
 import { type StepState, type StoredEvent, route } from "../protocol.js";
 import type { Input, Output, Schema } from "../schema.js";
 import type { AnyService } from "../service.js";
-import type { ClientOptions } from "../settings.js";
+import { type ClientOptions, TEST_TOKEN } from "../settings.js";
 import type { ServiceRef } from "../ticket.js";
 import { type Duration, endsWithin, millis, sleep } from "../time.js";
 import { START_MS, type TestServer, startServer } from "./server.js";
@@ -86,7 +86,7 @@ export class TestNode extends Client implements AsyncDisposable {
     }: TestNodeOptions,
   ) {
     // The variables of a real cluster must not reach a test.
-    const options = { server: server.url, token: "", caFile: "", timeout: 30_000, logger };
+    const options = { server: server.url, token: TEST_TOKEN, caFile: "", timeout: 30_000, logger };
     super(options);
     this.url = server.url;
     this.#server = server;

@@ -47,6 +47,7 @@ export interface StoredRun {
   dequeued_ms?: number;
   finished_ms?: number;
   parent?: string | undefined;
+  caller?: string | undefined;
   tickets?: string[] | undefined;
   signal_tickets?: string[] | undefined;
   generation?: number;

@@ -12,6 +12,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use parking_lot::{Mutex, MutexGuard};
 use tidings_resources::descriptors::{LOG, Refill};
+use tidings_resources::private_dir::hide_from_git;
 
 use super::{Disk, File, Stamp};
 use crate::error::OpenError;
@@ -93,7 +94,7 @@ impl RealDisk {
     /// If another process uses the directory, or a file operation fails.
     pub fn open(root: impl Into<PathBuf>) -> Result<Self, OpenError> {
         let root = root.into();
-        make_root(&root).map_err(failed("creating", &root))?;
+        make_root(&root).and_then(|()| hide_from_git(&root)).map_err(failed("creating", &root))?;
         let path = root.join(LOCK);
         let lock =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);

@@ -95,6 +95,18 @@ fn memory_disk_loses_unsynced_data() {
     assert_eq!(disk.bytes("log/a").unwrap(), b"one");
 }
 
+/// With `--data .`, such a file would hide the user's whole project.
+#[test]
+fn real_disk_hides_only_its_own_directories_from_git() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("main.py"), "").unwrap();
+    for (name, is_hidden) in [("backups/exports", true), ("backups", true), ("", false)] {
+        let root = dir.path().join(name);
+        RealDisk::open(&root).unwrap();
+        assert_eq!(root.join(".gitignore").exists(), is_hidden);
+    }
+}
+
 /// Events are stored unencrypted, so directories must only be accessible to their owner.
 #[test]
 fn real_disk_creates_private_directories() {

@@ -41,6 +41,13 @@ impl KeyFlag {
             check_unencrypted(&*storage).map_err(|error| failure(location, &error))?;
             return Ok(storage);
         };
+        // An error about that file would print its name.
+        if path.to_string_lossy().contains("AGE-SECRET-KEY-") {
+            return Err(CliError::Usage {
+                what: "--key-file needs a path, but was given a key".to_owned(),
+                help: "save the key in a file",
+            });
+        }
         let key = fs::read_to_string(path)
             .map_err(|error| CliError::File { path: path.clone(), reason: error.to_string() })?;
         open_encrypted(location, access, &key)
@@ -66,6 +73,14 @@ impl KeyFlag {
 
 fn open_storage(location: &Path, access: Access) -> Result<Arc<dyn Storage>, CliError> {
     let text = location.to_string_lossy();
+    // Errors and hints print the location.
+    let authority = text.split_once("://").and_then(|(_, rest)| rest.split('/').next());
+    if authority.is_some_and(|authority| authority.contains([':', '@'])) {
+        return Err(CliError::Usage {
+            what: "a backup's URL must have no user, password or port".to_owned(),
+            help: "set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT_URL instead",
+        });
+    }
     if text.starts_with("s3://") {
         return open_bucket(location, access);
     }

@@ -17,7 +17,7 @@ use tidings_types::seam::millis;
 use crate::command::backup_text::{self, with_bar};
 
 /// Entries that an otherwise empty directory may have: a new volume has the first, and a failed attempt can leave the others.
-const HARMLESS: [&str; 3] = ["lost+found", "LOCK", "RESTORING.tmp"];
+const HARMLESS: [&str; 4] = ["lost+found", "LOCK", "RESTORING.tmp", ".gitignore"];
 /// The entries that an attempt writes. It writes the marker first and removes it last, and no node starts beside it.
 const WRITTEN: [&str; 8] =
     [RESTORING, "BALLAST", "IDENTITY", "IDENTITY.copy", "archive", "ckpt", "log", "store"];

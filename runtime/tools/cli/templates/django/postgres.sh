@@ -1,5 +1,6 @@
 #!/bin/sh
 # Runs a PostgreSQL server for development, whose role `app` needs no password: postgres.sh DIRECTORY PORT
+# Only your account can connect, through a socket: psql --host /tmp --port PORT app app
 set -eu
 export PGDATA="$1/postgres" LC_ALL=C
 
@@ -20,7 +21,8 @@ fi
 
 if [ ! -d "$PGDATA" ]; then
     rm -rf "$PGDATA.new"
-    "$bin/initdb" --pgdata "$PGDATA.new" --username postgres --auth trust --encoding UTF8 --no-sync
+    "$bin/initdb" --pgdata "$PGDATA.new" --username postgres --auth-local trust --auth-host reject \
+        --encoding UTF8 --no-sync
     # A superuser could read and write files, so none can log in.
     "$bin/postgres" --single -D "$PGDATA.new" -c exit_on_error=on postgres <<SQL
 create role app login createdb;
@@ -33,7 +35,9 @@ fi
 # In a container without an init process, a killed server stays a zombie, which PostgreSQL mistakes for a running server.
 lock=$PGDATA/postmaster.pid
 if [ -f "$lock" ] && grep -qs '^State:.*zombie' "/proc/$(head -n 1 "$lock")/status"; then
-    rm "$lock"
+    rm -f "$lock" "/tmp/.s.PGSQL.$2.lock"
 fi
 
-exec "$bin/postgres" -p "$2" -c listen_addresses=127.0.0.1 -c unix_socket_directories=
+# The TCP port admits nobody, but it shows `tidings up` that the port's number is taken.
+exec "$bin/postgres" -p "$2" -c listen_addresses=127.0.0.1 \
+    -c unix_socket_directories=/tmp -c unix_socket_permissions=0700

@@ -30,6 +30,7 @@ WORKFLOW_ASK_TYPE = "tidings.workflow.v1"
 WORKFLOW_ANSWERS_TYPE = ANSWERS_TYPE_PREFIX + WORKFLOW_ASK_TYPE
 PARENT_HEADER = "workflowparent"
 RUN_HEADER = "workflowrun"
+CALLER_HEADER = "workflowcaller"
 
 _HOUR_MS = 3_600_000
 RUN_KEPT_MS = 24 * _HOUR_MS
@@ -103,6 +104,7 @@ class Run(Struct, omit_defaults=True):
     dequeued_ms: int | None = None
     finished_ms: int | None = None
     parent: str | None = None
+    caller: str | None = None
     tickets: list[str] = []
     signal_tickets: list[str] = []
     generation: int = 0

@@ -16,6 +16,7 @@ from ..duration import Duration
 from ..errors import ServiceError
 from ..event import Event
 from ..service import Service
+from ..settings import TEST_TOKEN
 from ..testing import DeadLetter, TestNode
 from . import _clients
 from ._database import url_of
@@ -119,8 +120,8 @@ def live_node(
         )
         node = _wait(start, loop)
         stack.callback(lambda: _wait(node.close(), loop))
-        client = stack.enter_context(Client(server=node.url, token="", ca_file=""))
-        async_client = AsyncClient(server=node.url, token="", ca_file="")
+        client = stack.enter_context(Client(server=node.url, token=TEST_TOKEN, ca_file=""))
+        async_client = AsyncClient(server=node.url, token=TEST_TOKEN, ca_file="")
         stack.enter_context(_clients.replaced(client, async_client))
         yield LiveNode(node, loop)
 

@@ -9,11 +9,11 @@ DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
 INSTALLED_APPS = ["tidings.django", "orders"]
 
-# `tidings up` starts this database.
+# `tidings up` starts this database, with a socket in /tmp that only your account can use.
 DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.postgresql",
-        "HOST": "127.0.0.1",
+        "HOST": os.getenv("DATABASE_HOST", "/tmp"),
         "PORT": os.getenv("DATABASE_PORT", "7432"),
         "USER": "app",
         "NAME": "app",
