@@ -53,6 +53,7 @@ pub(super) fn assert_guessed_keys_change_no_state(language: Language) {
         retrying.len() == 2 && retrying.iter().all(|event| event.to_string().contains("key_from"))
     });
     becomes(PATIENCE, json!([["cyd", 1]]), balances);
+    wait_until(PATIENCE, || cluster.command("status").end().stdout.contains("`key_from`"));
     deposit("ada", 7, &[]);
     wait_until(PATIENCE, || {
         let shown = cluster.run("bridge show in");
@@ -63,7 +64,7 @@ pub(super) fn assert_guessed_keys_change_no_state(language: Language) {
     cluster.run("bridge pause in");
     cluster.printed("down");
     folder.write("bridges.toml", settings + "key_from = [\"/key\"]\n");
-    cluster.up("-n 1").text();
+    cluster.up("-n 1 --config").arg(&file).text();
     let mut lines = String::new();
     for mut event in stored().into_iter().filter(|event| event["key"] != event["data"]["key"]) {
         event["key"] = event["data"]["key"].clone();
