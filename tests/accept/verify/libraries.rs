@@ -120,7 +120,9 @@ mod slow {
         let report = verify_under_faults(&command_line(program), words);
         let of = |figure: &str| number(&report[figure]);
         assert!(of("ignored") > 0 && of("ignored") < of("acknowledged") / 10);
-        assert!(of("acknowledged") <= of("delivered") + of("ignored") && of("failed_attempts") > 0);
+        // A statement that was requested before the canary is a dead letter if its account has moved on.
+        assert!(of("acknowledged") <= of("delivered") + of("ignored") + of("dead_letters"));
+        assert!(of("failed_attempts") > 0);
     }
 
     #[test]

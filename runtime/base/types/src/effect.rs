@@ -18,6 +18,7 @@ use crate::filter::EventFilters;
 use crate::id::{GroupId, Incarnation, NodeId, ProcessId, ProducerId, Sequence, TopicId};
 use crate::layout::acks::AckRange;
 use crate::layout::cancellation::{CancelCounts, CancelledTimer};
+use crate::layout::catch_up::TopicType;
 use crate::layout::command::PoisonEvent;
 use crate::layout::records::{Event, Records, StoredSection};
 use crate::name::{CredentialName, FormerNames, GroupName, TopicName};
@@ -240,6 +241,8 @@ pub struct GroupSnapshot {
     pub cell_filters: BTreeMap<TopicId, CellFilter>,
     /// The timers that must still leave their rows.
     pub cancelled_timers: Vec<CancelledTimer>,
+    /// The types whose passed-over events wait for a [catch-up](crate::layout::catch_up).
+    pub due_types: Box<[TopicType]>,
 }
 
 /// A group's position on one topic.

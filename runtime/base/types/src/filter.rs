@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::ask::is_answers_type;
 use crate::credential::TopicPattern;
 use crate::event::{EXPIRY_TYPE, is_timer_type, kind_without_version};
+use crate::id::TypeHash;
 use crate::limits::{GROUP_PATTERNS_MAX, GROUP_TYPES_MAX, ID_BYTES_MAX};
 
 /// Stands for the type of a catch-all wherever people read or write one.
@@ -76,6 +77,15 @@ impl EventFilters {
     /// The filter that takes an event. A filter with its type comes before a catch-all.
     pub fn find(&self, topic: &str, event_type: &str) -> Option<&EventFilter> {
         self.find_with(topic, Some(event_type)).or_else(|| self.find_with(topic, None))
+    }
+
+    /// As [`Self::find`], but it visits every filter.
+    pub fn find_by_hash(&self, topic: &str, type_hash: TypeHash) -> Option<&EventFilter> {
+        // The catch-alls come first, so the search runs backwards.
+        self.iter().rfind(|filter| {
+            filter.topic.includes(topic)
+                && filter.event_type.as_deref().is_none_or(|kind| TypeHash::of(kind) == type_hash)
+        })
     }
 
     pub fn matches(&self, topic: &str, event_type: &str) -> bool {

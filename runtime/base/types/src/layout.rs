@@ -58,6 +58,8 @@ pub mod cancellation;
 
 pub mod transfer;
 
+pub mod catch_up;
+
 pub mod cell_command;
 
 pub mod command;

@@ -39,6 +39,7 @@ mod attempts;
 mod cancellation;
 #[cfg(test)]
 mod cancellation_test;
+mod catch_up;
 #[cfg(test)]
 mod driver_test;
 mod erasure;
@@ -84,6 +85,8 @@ use crate::task::{EventRead, ReadResult, StoreResult};
 use crate::work::{EventWait, InFlightEvent, UnsettledEvent};
 
 pub(crate) use attempts::AttemptState;
+pub(crate) use catch_up::CatchUpHold;
+pub(crate) use members::event_types::Stance;
 pub(crate) use outcomes::pending_proposals::is_proposal;
 pub(crate) use scheduler::EarlierEvents;
 pub use turn::{Clocks, Outbox};

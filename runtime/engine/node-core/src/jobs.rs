@@ -12,6 +12,7 @@ mod answerer;
 #[cfg(test)]
 mod answerer_test;
 mod ask_loader;
+mod catch_up;
 pub(crate) mod job;
 mod journal_sweeper;
 mod releaser;
@@ -31,6 +32,7 @@ use tidings_types::limits::{PUBLISH_REFUSED_PAUSE, TICK};
 
 use crate::jobs::answerer::Answerer;
 use crate::jobs::ask_loader::AskLoader;
+use crate::jobs::catch_up::CatchUp;
 use crate::jobs::job::{Job, JobContext, JobOutput, JobWork};
 use crate::jobs::journal_sweeper::JournalSweeper;
 use crate::jobs::releaser::Releaser;
@@ -38,13 +40,14 @@ use crate::jobs::sweeper::Sweeper;
 use crate::jobs::ticker::Ticker;
 use crate::task::JobRead;
 
-/// The back-off after scheduled events or spilled asks could not be read.
+/// The back-off after scheduled events, spilled asks or passed-over events could not be read.
 const READ_BACK_OFF: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum JobId {
     Answerer,
     AskLoader,
+    CatchUp,
     Sweeper,
     JournalSweeper,
     Releaser,
@@ -55,6 +58,7 @@ pub(crate) enum JobId {
 pub(crate) struct JobRunner {
     answerer: Slot<Answerer>,
     ask_loader: Slot<AskLoader>,
+    catch_up: Slot<CatchUp>,
     sweeper: Slot<Sweeper>,
     journal_sweeper: Slot<JournalSweeper>,
     releaser: Slot<Releaser>,
@@ -84,6 +88,7 @@ impl JobRunner {
     pub(crate) fn restart(&mut self, state: &StateMachine) {
         self.answerer.restart(Answerer::default());
         self.ask_loader.restart(AskLoader);
+        self.catch_up.restart(CatchUp::default());
         self.sweeper.restart(Sweeper::new(state));
         self.journal_sweeper.restart(JournalSweeper::default());
         self.releaser.restart(Releaser::new(state));
@@ -101,8 +106,9 @@ impl JobRunner {
 
     /// The time until any job has work; zero while a read or a proposal is in flight.
     pub(crate) fn next_work(&self, cx: &JobContext<'_>) -> Option<Duration> {
-        let slots: [&Slot<dyn Job>; 6] = [
+        let slots: [&Slot<dyn Job>; 7] = [
             &self.answerer,
+            &self.catch_up,
             &self.ask_loader,
             &self.sweeper,
             &self.journal_sweeper,
@@ -145,6 +151,7 @@ impl JobRunner {
         let id = match read {
             JobRead::Scheduled(_) => JobId::Releaser,
             JobRead::AskPages(_) => JobId::AskLoader,
+            JobRead::PassedOver(_) => JobId::CatchUp,
             JobRead::Asks(_) => JobId::Sweeper,
             JobRead::Journals(_) => JobId::JournalSweeper,
         };
@@ -167,6 +174,12 @@ impl JobRunner {
                 out.proposals.push((JobWork::LoadAsks, Command::LoadAsks { rows }.into()));
             }
             JobRead::AskPages(_) => self.ask_loader.paused_until = cx.now.mono + READ_BACK_OFF,
+            JobRead::PassedOver(blocks) => {
+                if blocks.is_none() {
+                    self.catch_up.paused_until = cx.now.mono + READ_BACK_OFF;
+                }
+                self.catch_up.job.end_read(cx, blocks);
+            }
             JobRead::Asks(Some(found)) => self.sweeper.job.propose(cx, found, out),
             // Only that group backs off, so that one corrupt table does not slow down the others.
             JobRead::Asks(None) => self.sweeper.job.finish(cx, JobWork::Sweep, failure, out),
@@ -189,6 +202,7 @@ impl JobRunner {
         let id = match work {
             JobWork::Release => JobId::Releaser,
             JobWork::LoadAsks => JobId::AskLoader,
+            JobWork::CatchUp => JobId::CatchUp,
             JobWork::Sweep => JobId::Sweeper,
             JobWork::SweepJournals => JobId::JournalSweeper,
             JobWork::Cron => JobId::Ticker,
@@ -210,6 +224,7 @@ impl JobRunner {
         match id {
             JobId::Answerer => &mut self.answerer,
             JobId::AskLoader => &mut self.ask_loader,
+            JobId::CatchUp => &mut self.catch_up,
             JobId::Sweeper => &mut self.sweeper,
             JobId::JournalSweeper => &mut self.journal_sweeper,
             JobId::Releaser => &mut self.releaser,

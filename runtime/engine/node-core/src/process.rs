@@ -390,7 +390,6 @@ impl<R> NodeProcess<R> {
             }
             self.hand_over(now, out);
             self.join_cluster(now, out);
-            self.raise_version(now);
             self.release_sections(now, out);
             if self.delivery.dispatcher.waiting_for_capacity().next().is_some() {
                 self.delivery.work.push_back(Work::OfferStateCapacity);
@@ -399,6 +398,8 @@ impl<R> NodeProcess<R> {
         } else if self.replica.wake_at().is_some_and(|at| at <= now.mono) {
             self.turn_replica(now, ReplicaInput::Wake, out);
         }
+        // This doesn't wait for a tick, or a new cluster would apply its first events by the first version's rules.
+        self.raise_version(now);
         if self.process.advance(now) {
             self.delivery.work.push_back(Work::Wake);
         }
@@ -433,6 +434,7 @@ impl<R> NodeProcess<R> {
             self.call_process(now, out, |process, out| process.send_batches(now, out));
             // Before the proposals leave, so that answers share their entry.
             self.run_job(now, JobId::Answerer, out);
+            self.run_job(now, JobId::CatchUp, out);
             if self.proposals.is_empty() {
                 self.run_job(now, JobId::AskLoader, out);
                 self.run_job(now, JobId::Sweeper, out);

@@ -12,6 +12,8 @@ pub mod complete_asks;
 
 pub mod journals;
 
+pub mod passed_over;
+
 mod in_memory;
 
 use bytes::Bytes;
@@ -30,6 +32,7 @@ use crate::task::complete_asks::{AskRead, FoundAsks};
 use crate::task::journals::{FoundJournals, JournalSweep, StepRead};
 pub(crate) use crate::task::keyed_state::StoreResult;
 pub use crate::task::keyed_state::{StoreQuery, StoreRead};
+use crate::task::passed_over::TopicRead;
 use crate::task::scheduled::{Found, ScheduleRead};
 
 /// A piece of disk work. No two tasks of one kind run at the same time, except for the reads of groups.
@@ -51,6 +54,8 @@ pub enum Task {
     SweepJournals(JournalSweep),
     /// Read spilled asks that are needed in memory.
     ReadAskPages(PageRead),
+    /// Read events for a group that has a new handler for events which it has passed over.
+    ReadPassedOver(TopicRead),
 }
 
 /// A request of the dispatcher for events of a topic. Each request has exactly one result.
@@ -96,6 +101,7 @@ pub(crate) enum JobRead {
     Asks(Option<FoundAsks>),
     Journals(Option<FoundJournals>),
     AskPages(Option<Vec<(PageRow, Bytes)>>),
+    PassedOver(Option<Vec<Block>>),
 }
 
 impl TaskResult {
@@ -118,6 +124,7 @@ impl TaskResult {
                         | JobRead::Asks(None)
                         | JobRead::Journals(None)
                         | JobRead::AskPages(None)
+                        | JobRead::PassedOver(None)
                 )
         )
     }
@@ -172,6 +179,15 @@ impl Task {
                     error!(%error, "cannot read scheduled events; trying again");
                 }
                 Done::JobRead(JobRead::Scheduled(found.ok()))
+            }
+            Self::ReadPassedOver(read) => {
+                let blocks = read.run(reader);
+                if let Err(error) = &blocks
+                    && !reader.is_corrupted()
+                {
+                    error!(%error, "cannot read the events that a new handler missed; trying again");
+                }
+                Done::JobRead(JobRead::PassedOver(blocks.ok()))
             }
             Self::ReadAskPages(read) => {
                 let found = read.run(store);

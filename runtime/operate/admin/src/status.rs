@@ -36,6 +36,7 @@ use crate::problems::failed_events::{
     may_be_stuck, stuck_cancellations, stuck_work, with_own_errors,
 };
 use crate::problems::losses::{loss_incident, loss_problems};
+use crate::problems::missed::missed_events;
 use crate::problems::replay::emits_repeated;
 use crate::problems::requests::{missed_tickets, requests_full};
 use crate::problems::schedule::{overdue_schedules, schedule_full, schedules_ahead};
@@ -232,6 +233,7 @@ impl Health<'_> {
         }
         problems.extend(self.retention_problems(&groups).await?);
         problems.extend(self.replay_problems(&groups).await?);
+        problems.extend(self.node.read_state(move |state| missed_events(state, now_ms)).await?);
         problems.extend(loss_problems(&self.losses().await?, self.node.cluster_ms()));
         drop_explained(&mut problems);
         problems.extend(self.node.read_state(disk::used_up_quotas).await?);

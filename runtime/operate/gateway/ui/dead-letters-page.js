@@ -16,7 +16,7 @@ const REASONS = {
   undecodable: 'cannot be decoded',
   operator: 'dead-lettered by an operator',
   process_crashed: 'its handler crashed the process',
-  waited_too_long: 'its handler asked to wait too long',
+  waited_too_long: 'it waited too long',
   wrong_topic: 'its type belongs to another topic',
   unstorable: 'its result cannot be stored',
 };

@@ -20,7 +20,9 @@ use crate::state::asks::spill;
 use crate::state::erasures::erased_keys::ErasedKeys;
 use crate::state::replays::marks::LIMIT_EVERY_ENTRIES;
 use crate::state::topics::append;
-use crate::state::{StateMachine, keyed_state, moves, replays, requests, subscriptions};
+use crate::state::{
+    StateMachine, keyed_state, moves, passed_over, replays, requests, subscriptions,
+};
 
 /// Why a committed entry cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -96,6 +98,7 @@ impl StateMachine {
             };
             requests::follow_effects(self, n_earlier, effects);
             moves::journal(self, n_earlier, effects);
+            passed_over::follow_effects(self, n_earlier, effects);
             if let Some(reply) = reply {
                 effects.push(Effect::CommandApplied { section: number, reply });
             }
@@ -108,6 +111,7 @@ impl StateMachine {
         if index.get().is_multiple_of(LIMIT_EVERY_ENTRIES) {
             replays::limit_replay_marks(self);
             replays::limit_exceptions(self);
+            passed_over::limit(self);
         }
         // After all sections: a purge deletes the entry with the events of all its sections.
         if effects.iter().skip(n_before).any(|effect| *effect == Effect::Checkpoint) {

@@ -65,6 +65,7 @@ pub use state::losses::queries::LossQueries;
 pub use state::losses::table::{Loss, LossCause, LossRecord};
 pub use state::moves::queries::MoveQueries;
 pub use state::moves::table::{Incoming, IncomingPhase, Moves, Outgoing, OutgoingPhase};
+pub use state::passed_over::queries::{DueEvents, MissedEvents, PassedOverQueries, PassedOverType};
 pub use state::patterns::queries::{PatternQueries, PatternScopeView};
 pub use state::replays::marks::{RepeatingReplay, SilenceRefused};
 pub use state::replays::queries::ReplayQueries;

@@ -595,6 +595,7 @@ impl Model {
             Command::ShrinkTopics(_) => unreachable!("`retention_test` covers archived sizes"),
             Command::GiveUpEvents { .. } => unreachable!("`retention_test` covers lost events"),
             Command::RaiseVersion(_) => unreachable!("`versions_test` covers versions"),
+            Command::CatchUp { .. } => unreachable!("`passed_over_test` covers catch-ups"),
             Command::Cancel(_) | Command::DeclareHandlers { .. } => {
                 unreachable!("`cancellations_test` covers cancellations")
             }
@@ -1297,6 +1298,7 @@ impl Model {
                 .map(|&it| (it, self.topics[it.get() as usize - 1].0.clone()))
                 .collect(),
             cancelled_timers: Vec::new(),
+            due_types: Box::default(),
             filters: group.filters.clone(),
             epoch: GroupEpoch::new(group.epoch),
             members: group.processes(),

@@ -18,6 +18,7 @@ pub(crate) mod groups;
 pub(crate) mod keyed_state;
 pub(crate) mod losses;
 pub(crate) mod moves;
+pub(crate) mod passed_over;
 pub(crate) mod patterns;
 pub(crate) mod replays;
 pub(crate) mod requests;
@@ -50,6 +51,7 @@ use crate::state::erasures::table::Erasures;
 use crate::state::groups::quota::Quota;
 use crate::state::groups::table::Groups;
 use crate::state::losses::table::Losses;
+use crate::state::passed_over::table::PassedOver;
 use crate::state::requests::table::RequestTable;
 use crate::state::restore::ancestry::Ancestry;
 use crate::state::retention::purge_points::PurgePoints;
@@ -119,7 +121,9 @@ pub struct StateMachine {
 /// The tables that [`ClusterVersion::SECOND`] has added. They stay empty until the cluster has that version, because
 /// earlier checkpoints cannot store them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct AddedTables {}
+pub(crate) struct AddedTables {
+    pub(crate) passed_over: PassedOver,
+}
 
 impl StateMachine {
     /// The state before the first entry.

@@ -179,6 +179,8 @@ pub(crate) struct EventFacts {
     pub(crate) done_in_force: Option<usize>,
     /// Whether the group has no handler for its type. That counts as its success.
     pub(crate) is_ignored: bool,
+    /// Whether a version without its handler may have acked it, before a later version got it after all.
+    pub(crate) may_be_caught_up: bool,
     /// Line at which an outcome was committed.
     pub(crate) settled: Option<usize>,
     pub(crate) is_settled_dead: bool,

@@ -309,6 +309,7 @@ impl Simulation {
             | Task::ReadScheduled(_)
             | Task::ReadAsks(_)
             | Task::ReadAskPages(_)
+            | Task::ReadPassedOver(_)
             | Task::ReadSteps(_)
             | Task::SweepJournals(_) => 100 + self.rng.below(4 * MS),
         };

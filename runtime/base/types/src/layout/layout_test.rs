@@ -500,6 +500,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::LoadAsks { .. } => 55,
         Command::SetMemoryScale(_) => 56,
         Command::RenameGroup { .. } => 57,
+        Command::CatchUp { .. } => 58,
     }
 }
 

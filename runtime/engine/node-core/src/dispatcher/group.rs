@@ -25,6 +25,7 @@ use std::mem;
 use tidings_core::session::ToMember;
 use tidings_core::worker_batches::BatchId;
 use tidings_types::filter::EventFilters;
+use tidings_types::layout::catch_up::TopicType;
 use tidings_types::offset::TopicOffset;
 
 use crate::dispatcher::events::log_scan::LogScan;
@@ -63,6 +64,11 @@ pub(super) struct GroupDispatcher {
     pub(super) first_batch: Option<BatchId>,
     /// The events that any version of the service has declared.
     filters: EventFilters,
+    /// See [`GroupSnapshot::due_types`](tidings_types::effect::GroupSnapshot::due_types).
+    due_types: Box<[TopicType]>,
+    /// Whether delivery is on hold until those types have caught up. The hold begins with a member that handles one of
+    /// them, so a version that never starts stops nothing.
+    pub(super) is_catching_up: bool,
     /// Whether an operator has paused the group.
     is_paused: bool,
     /// See [`GroupSnapshot::awaits_cell`](tidings_types::effect::GroupSnapshot::awaits_cell).
@@ -185,7 +191,8 @@ impl GroupDispatcher {
 
     /// Scans and delivers until neither makes progress, and then requests the next events.
     fn serve_members(&mut self, turn: &mut TurnContext<'_>) {
-        let may_deliver = !self.is_paused && !self.is_on_hold && !self.is_throttled;
+        let may_deliver =
+            !self.is_paused && !self.is_on_hold && !self.is_throttled && !self.is_catching_up;
         // Delivering makes room for new events, and new events give more to deliver.
         self.scan_events(may_deliver, turn);
         loop {

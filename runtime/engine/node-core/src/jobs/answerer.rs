@@ -101,6 +101,7 @@ impl Job for Answerer {
             }
             JobWork::SendRequests(ask) => _ = self.sending.remove(&ask),
             JobWork::LoadAsks
+            | JobWork::CatchUp
             | JobWork::Release
             | JobWork::Sweep
             | JobWork::SweepJournals

@@ -64,6 +64,7 @@ pub(crate) enum JobWork {
     Sweep,
     SweepJournals,
     LoadAsks,
+    CatchUp,
     Cron,
     ExpireTickets,
     /// The answer events of these asks.

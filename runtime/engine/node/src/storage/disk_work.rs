@@ -94,6 +94,7 @@ impl DiskWork {
                 | Task::ReadSteps(_)
                 | Task::SweepJournals(_)
                 | Task::ReadAskPages(_)
+                | Task::ReadPassedOver(_)
         );
         let storage = Arc::clone(&self.storage);
         let replica = Arc::clone(&self.replica);

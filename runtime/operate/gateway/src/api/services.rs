@@ -106,6 +106,9 @@ pub(crate) async fn seek(api: Api, call: Call<Seek>) -> ApiResult<SeekInfo> {
     let SeekRequest { topic, to: position, keep_state, emit_again, this_cell, dry_run } =
         api.read_json(call.request).await?;
     let topic = field(error_codes::WRONG_SHAPE, "topic", topic)?;
+    if matches!(&position, SeekPosition::Word(word) if word == "missed") {
+        return ok(&api.admin().seek_to_missed(&name, &topic, dry_run).await?);
+    }
     let to = seek_target(position, api.handle().wall_ms())?;
     let emits = ReplayEmits::from_flag(emit_again);
     let options = SeekOptions { keeps_state: keep_state, emits, dry_run };
@@ -121,7 +124,9 @@ fn seek_target(position: SeekPosition, now_ms: u64) -> Result<SeekTo, Problem> {
         SeekPosition::Word(word) => match TimeSpec::try_from(word) {
             Ok(time) => Ok(SeekTo::Time(time.past_ms(now_ms))),
             Err(why) => {
-                let detail = format!("`to` must be an offset, \"start\", \"end\" or a time: {why}");
+                let detail = format!(
+                    "`to` must be an offset, \"start\", \"end\", \"missed\" or a time: {why}"
+                );
                 Err(Problem::new(error_codes::WRONG_SHAPE, detail))
             }
         },

@@ -22,7 +22,7 @@ use crate::state::subscriptions::CrashChange;
 use crate::state::topics::{self, audit};
 use crate::state::{
     StateMachine, access, cancellations, cells, cron, dead_letters, erasures, keyed_state, losses,
-    moves, patterns, replays, requests, scheduled, sources, steps, subscriptions,
+    moves, passed_over, patterns, replays, requests, scheduled, sources, steps, subscriptions,
 };
 
 /// Applies a command section that starts at `at` in the data of an entry with the wall time `stored_ms`. A refused
@@ -150,6 +150,7 @@ fn execute(
             replays::seek(state, group, to, dead_letters, emits, effects)
                 .map(|()| CommandReply::Done)
         }
+        Command::CatchUp { group, change } => passed_over::apply(state, group, change, effects),
         Command::RemoveGroup { group } => groups::remove_group(state, group, effects),
         Command::JoinGroup { group, node, incarnation, n_removals } => {
             groups::join(state, group, node, incarnation, n_removals, effects)

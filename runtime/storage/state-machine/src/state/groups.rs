@@ -33,7 +33,7 @@ use crate::state::keyed_state::delete_state;
 use crate::state::keyed_state::totals::StateTotals;
 use crate::state::patterns::places::Creator;
 use crate::state::topics::remove_topic;
-use crate::state::{StateMachine, dead_letters, patterns};
+use crate::state::{StateMachine, dead_letters, passed_over, patterns};
 
 /// Creates the group and its topics, or adds topics and changes the event types. Repeating it changes nothing.
 pub(crate) fn create_group(
@@ -63,6 +63,9 @@ pub(crate) fn create_group(
     if start == GroupStart::Beginning {
         check_history(state, known, &topics)?;
     }
+    if is_stateful {
+        state.cells().check_state_stays_whole(&name, &topics)?;
+    }
     check_owner(state, &name)?;
     let filters = filters_after(state, known, types)?;
     let group = known.unwrap_or_else(|| {
@@ -91,6 +94,9 @@ pub(crate) fn create_group(
     }
     let has_changed = known.is_none() || *found.filters != filters;
     found.filters = Arc::new(filters);
+    if known.is_some() && has_changed {
+        passed_over::note_declaration(state, group);
+    }
     subscribe(state, group, has_changed, topics, start, effects)?;
     Ok(group)
 }

@@ -36,7 +36,7 @@ use crate::state::keyed_state::large_states::LargeStates;
 use crate::state::keyed_state::totals::StateTotals;
 use crate::state::subscriptions::{check_emitted, emit_records};
 use crate::state::topics::append::{append_records, check_records};
-use crate::state::{StateMachine, asks, cancellations};
+use crate::state::{StateMachine, asks, cancellations, passed_over};
 
 /// Applies a section of key transactions that starts at `at` in its entry's data. A refused transaction has
 /// no effect: the leader sees that its events are still open.
@@ -95,6 +95,8 @@ pub(crate) fn apply_key_transactions(
         }
         settled.extend(events);
     }
+    let ignored = settled.iter().filter(|event| event.is_ignored());
+    passed_over::note(state, group, ignored.map(|event| (event.position, event.type_hash)));
     let found = group_mut(&mut state.groups, group).expect("just found");
     found.state = Some(totals);
     found.large_states = large_states;

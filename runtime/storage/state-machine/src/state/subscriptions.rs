@@ -21,7 +21,7 @@ use tidings_types::offset::{Offset, TopicOffset};
 use crate::state::disk::burst_allowance;
 use crate::state::groups::table::group_mut;
 use crate::state::topics::append::{append_records, check_topic_records};
-use crate::state::{StateMachine, requests, scheduled};
+use crate::state::{StateMachine, passed_over, requests, scheduled};
 
 /// Size of a transaction section before the first emitted records, and of the length before each.
 const TRANSACTION_HEADER_BYTES: u32 = 28;
@@ -120,6 +120,10 @@ pub(crate) fn apply_acks(
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
     let acks = Acks::parse(body).map_err(|_| Refused::Malformed)?;
+    let ignored = acks.ignored.iter();
+    let ignored =
+        ignored.map(|event| (TopicOffset::new(acks.topic, event.offset), event.type_hash));
+    passed_over::note(state, acks.group, ignored);
     let StateMachine { groups, topics, quota, ts_ms, .. } = state;
     let mut found = group_mut(groups, acks.group).ok();
     if let Some(found) = &mut found {

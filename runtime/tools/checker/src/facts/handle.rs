@@ -13,8 +13,11 @@ impl Builder<'_> {
             HistoryEvent::Ignored { group, topic, offset } => {
                 let event = GroupEvent { group, topic, offset };
                 self.done(at, event, false);
+                // A history with commits is the simulator's, whose groups declare no type late.
+                let may_be_caught_up = !self.facts.line_kinds.settled;
                 if let Some(event_facts) = self.event_facts(event) {
                     event_facts.is_ignored = true;
+                    event_facts.may_be_caught_up = may_be_caught_up;
                 }
             }
             HistoryEvent::WorkerGone { group, node, worker } => {
@@ -240,11 +243,12 @@ impl Builder<'_> {
         for line in self.facts.lines {
             let HistoryEvent::Ignorable { group, events } = &line.seen else { continue };
             for event in events {
-                let found = self.facts_of_event(*group, *event);
-                if let Some(unhandled) = found.filter(|it| it.last.or(it.dead_letter).is_none()) {
-                    unhandled.is_ignored = true;
-                    unhandled.done = Some(0);
-                    unhandled.done_in_force = Some(0);
+                let Some(found) = self.facts_of_event(*group, *event) else { continue };
+                found.may_be_caught_up = true;
+                if found.last.or(found.dead_letter).is_none() {
+                    found.is_ignored = true;
+                    found.done = Some(0);
+                    found.done_in_force = Some(0);
                 }
             }
         }

@@ -22,6 +22,7 @@ use std::collections::BTreeMap;
 use crate::facts::log_order::LogOrder;
 use crate::facts::{Facts, GroupEvent, Handling, KeyQueue, Source, SubscriptionFacts};
 use crate::findings::{Breaks, Findings, Point};
+use crate::history::HandlerOutcome;
 use crate::violation::Invariant;
 
 pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
@@ -88,7 +89,9 @@ fn waits_for(
     let is_left_out = |idx: &usize| {
         let found = subscription.event_facts.get(*idx);
         found.is_some_and(|it| {
-            it.is_ignored || it.cancelled.is_some_and(|line| line < handling.line)
+            it.is_ignored
+                || it.cancelled.is_some_and(|line| line < handling.line)
+                || (it.may_be_caught_up && !moves_key_on(facts, handling))
         })
     };
     let mut earlier = std::iter::successors(before, previous);
@@ -120,6 +123,15 @@ fn waits_for(
         let place = facts.topic(own_topic).map(|topic| (topic, offset));
         (Point { event: Some(handling.event), place, lines }, what)
     });
+}
+
+/// Whether a handling is its event's final success. A catch-up delivers no earlier event of the key after that.
+fn moves_key_on(facts: &Facts<'_>, handling: &Handling) -> bool {
+    let subscription = facts.subscriptions.get(handling.subscription);
+    let slot = subscription.and_then(|found| found.event_facts.get(handling.place));
+    let last = slot.and_then(|slot| facts.chain(slot.last).next());
+    last.is_some_and(|last| last.line == handling.line)
+        && matches!(handling.end, Some((_, HandlerOutcome::Done)))
 }
 
 /// Whether a worker still has the earlier event when it starts the later one.

@@ -1,7 +1,7 @@
 //! I9: a group's ack floor never decreases and never passes an unsettled event.
 //!
 //! For a user: a group's position is reliable in both directions. Events below it were handled or
-//! are dead letters, and they are not handled again.
+//! are dead letters, and they are not handled again. It returns only to an event that had no handler.
 //!
 //! A lagging node reports an older floor, so floors are compared per node between its start and
 //! stop; at the end at least one node must know the highest floor that was ever reported. A floor
@@ -78,7 +78,12 @@ impl Sweep<'_> {
         let point = |lines| Point { event: None, place: Some((subscription.topic, floor)), lines };
         let group = subscription.group;
         let older = self.of_life.insert((node, subscription_idx), (floor, at));
-        if let Some((older, line)) = older.filter(|(older, _)| floor < *older) {
+        let place = facts.topics.get(subscription.topic).and_then(|topic| topic.offsets.idx(floor));
+        let slot = place.and_then(|place| subscription.event_facts.get(place));
+        if let Some((older, line)) = older
+            && floor < older
+            && !slot.is_some_and(|slot| slot.may_be_caught_up)
+        {
             self.breaks.add(at, || {
                 let what = format!("node {node} told floor {older} of group {group}, then {floor}");
                 (point(vec![line]), what)
@@ -124,7 +129,10 @@ impl Sweep<'_> {
             let over = event_facts.and_then(|event_facts| {
                 if facts.line_kinds.settled { event_facts.settled } else { event_facts.over_from() }
             });
-            if over.is_some_and(|over| over < at) || place.is_some_and(|p| p.event.is_none()) {
+            if over.is_some_and(|over| over < at)
+                || place.is_some_and(|p| p.event.is_none())
+                || event_facts.is_some_and(|slot| slot.may_be_caught_up)
+            {
                 *covered += 1;
                 continue;
             }

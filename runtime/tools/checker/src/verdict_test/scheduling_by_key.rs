@@ -3,7 +3,7 @@
 use super::common::{GROUP, Story, TOPIC, WORKER};
 use crate::history::HandlerOutcome::{self, Again, Dead, Done};
 use crate::history::{HistoryEvent, RunInfo};
-use crate::violation::Invariant::{I8, I10, I11, I13};
+use crate::violation::Invariant::{I8, I9, I10, I11, I13};
 
 const OTHER_TOPIC: u32 = 2;
 const KEY: u64 = 7;
@@ -314,6 +314,27 @@ fn a_success_is_repeated_after_the_stop_of_a_client_only_if_it_has_rejoined() {
     };
     repeated(2).breaks(&[]);
     repeated(1).breaks(&[I13]);
+}
+
+/// A catch-up lowers the floor, and may follow a failed attempt on a later event, but never its success.
+#[test]
+fn only_an_ignorable_event_may_be_caught_up_and_only_in_order() {
+    let caught_up = |events, later_outcome| {
+        let mut story = begin(|_| {});
+        let later = Place { topic: TOPIC, offset: 1 };
+        let floor = |floor| HistoryEvent::Floor { node: 1, group: GROUP, topic: TOPIC, floor };
+        story.seen.push(HistoryEvent::Ignorable { group: GROUP, events });
+        store(&mut story, FIRST, KEY);
+        store(&mut story, later, KEY);
+        story.seen.push(floor(1));
+        attempt(&mut story, later, KEY, 1, later_outcome);
+        story.seen.push(floor(0));
+        attempt(&mut story, FIRST, KEY, 1, Done);
+        story
+    };
+    caught_up(vec![event(FIRST)], Again).breaks(&[]);
+    caught_up(vec![event(FIRST)], Done).breaks(&[I8]);
+    caught_up(Vec::new(), Again).breaks(&[I8, I9]);
 }
 
 #[test]

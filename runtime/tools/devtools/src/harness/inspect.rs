@@ -7,15 +7,17 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use tidings::api::routes::{
-    ListNodes, ListServiceDeadLetters, ListServices, ReadEvents, ShowStatus, ShowTopic,
+    ListNodes, ListRetrying, ListServiceDeadLetters, ListServices, ReadEvents, Retry, ShowStatus,
+    ShowTopic,
 };
 use tidings::api::{
-    DeadLetterInfo, DeadLetterList, DeadLetterQuery, DeadLetterReason, EventInfo, Membership,
-    NodeRole, PageQuery, Request, ServiceInfo, StatusInfo,
+    DeadLetterInfo, DeadLetterList, DeadLetterQuery, DeadLetterReason, EventInfo, EventRef,
+    Membership, NodeRole, PageQuery, Request, RetryRequest, ServiceInfo, StatusInfo,
 };
 use tidings_actors::telemetry::handler_journal::now_us;
 use tidings_checker::history::HistoryEvent;
 use tidings_client::Connection;
+use tidings_types::layout::catch_up::MOVED_ON;
 use tidings_types::name::{GroupOwner, service_of};
 use tokio::time::{Instant, sleep};
 
@@ -142,6 +144,9 @@ impl Inspector {
                 progress_at = Instant::now();
             }
             groups.retain(|group| group.lag > 0);
+            for group in groups.iter().filter(|group| group.paused_events > 0) {
+                self.retry_crashed(&group.name).await?;
+            }
             let n_unsettled = groups.iter().map(|group| group.lag).sum();
             show(n_unsettled);
             // The lag alone does not show the progress of handlers that emit events.
@@ -161,6 +166,21 @@ impl Inspector {
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Retries the events that paused their keys because the run killed three processes during their handlers. A process
+    /// that crashes by itself fails the run anyway.
+    async fn retry_crashed(&mut self, group: &str) -> Result<(), NoAnswer> {
+        let mut events = Vec::new();
+        for event in self.call(ListRetrying::request(group)).await?.events {
+            if event.next_attempt_at.is_none() && event.message.contains("processes crashed") {
+                events.push(EventRef::new(&event.topic, event.partition, event.offset));
+            }
+        }
+        if !events.is_empty() {
+            self.call(Retry::request(group, &RetryRequest { events, all: false })).await?;
+        }
+        Ok(())
     }
 
     /// Reads all topics, after the drain.
@@ -241,6 +261,10 @@ impl Inspector {
         // The run has killed three processes during a slow handler. A process that crashes by
         // itself fails the run anyway.
         if *reason == DeadLetterReason::ProcessCrashed {
+            return;
+        }
+        // The run has published a type before it deployed the handler.
+        if message == MOVED_ON {
             return;
         }
         self.journal.update_group(group, |summary| {

@@ -225,6 +225,12 @@ impl TrackedEvents {
         *self.count_mut(stage) -= 1;
     }
 
+    /// The events that are at a member, or whose outcome is not committed. It visits every event.
+    pub(crate) fn delivered(&self) -> impl Iterator<Item = TopicOffset> {
+        let events = self.events.iter().map(|(_, event)| event);
+        events.filter(|event| event.stage != Stage::Waiting).map(TrackedEvent::address)
+    }
+
     /// The event with this id; `None` if it was removed, unless another event has its id now.
     pub(crate) fn find_mut(&mut self, id: TrackedId) -> Option<&mut TrackedEvent> {
         self.events.get_mut(id.idx())

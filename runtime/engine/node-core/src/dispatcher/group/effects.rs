@@ -11,7 +11,7 @@ use crate::dispatcher::failures::event_history::EventHistory;
 use crate::dispatcher::fairness::local_limit::CellShare;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::keyed_state::timers::Timers;
-use crate::dispatcher::members::event_types::MemberIdx;
+use crate::dispatcher::members::event_types::{MemberIdx, Stance};
 use crate::dispatcher::members::group_members::MemberChange;
 use crate::dispatcher::outcomes::pending_proposals::PendingProposal;
 use crate::dispatcher::turn::TurnContext;
@@ -43,6 +43,7 @@ impl GroupDispatcher {
         self.awaits_cell = snapshot.awaits_cell;
         self.scheduler.load_claims(snapshot);
         self.filters.clone_from(&snapshot.filters);
+        self.due_types.clone_from(&snapshot.due_types);
         for &PoisonEvent { topic, offset, n_crashes, .. } in &snapshot.poison_events {
             self.change_history(TopicOffset { topic, offset }, |history| {
                 history.n_crashes = n_crashes
@@ -220,5 +221,9 @@ impl GroupDispatcher {
         let declarations: Vec<_> = self.members.declarations().collect();
         self.scheduler.set_clients(self.members.declared_clients());
         self.scheduler.declare(&self.filters, &declarations);
+        self.is_catching_up = self.due_types.iter().any(|&of| {
+            // The hold outlasts that member, because the search relies on it.
+            self.is_catching_up || self.scheduler.types.stance(of).is_some_and(Stance::is_decided)
+        });
     }
 }

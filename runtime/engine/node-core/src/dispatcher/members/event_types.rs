@@ -7,7 +7,7 @@
 //! | a running version handles it | these versions |
 //! | the group remembers a handler for it | the versions that ignore it on purpose |
 //! | the group remembers its type for another topic, or another version of its type | the versions that know the type, and so make it a dead letter unless they ignore it |
-//! | any other | any member, which ignores it |
+//! | any other | any member, which passes it over until a [catch-up](crate::dispatcher::catch_up) |
 //!
 //! An event that not every version may get is *restricted*. If no version may get it, it waits.
 
@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use tidings_core::declaration::Declaration;
 use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::id::TopicId;
+use tidings_types::layout::catch_up::TopicType;
 use tidings_types::layout::records::Event;
 use tidings_types::name::TopicName;
 
@@ -32,6 +33,20 @@ pub(crate) struct Restriction {
     first: u16,
     /// A bit for each version from the first on. Versions beyond these bits leave the event to the others.
     versions: u16,
+}
+
+/// How a version treats a type. Among several versions, the highest counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stance {
+    Unaware,
+    Ignores,
+    Handles,
+}
+
+impl Stance {
+    pub(crate) const fn is_decided(self) -> bool {
+        !matches!(self, Self::Unaware)
+    }
 }
 
 /// The topics, filters and versions of one group.
@@ -159,6 +174,21 @@ impl EventTypes {
     pub(crate) fn missing_handler(&self, restriction: Restriction) -> Option<&EventFilter> {
         let is_missing = restriction.generation == self.generation && restriction.versions == 0;
         if is_missing { self.remembered.get(usize::from(restriction.first)) } else { None }
+    }
+
+    /// How the versions treat a type; `None` until a member has declared one.
+    pub(crate) fn stance(&self, TopicType { topic, type_hash }: TopicType) -> Option<Stance> {
+        let topic = self.shown(topic);
+        let of_version = |version: &Declaration| {
+            let Some(handled) = &version.handled else { return Stance::Handles };
+            match handled.find_by_hash(topic, type_hash) {
+                Some(filter) if filter.event_type.is_some() => Stance::Handles,
+                _ if version.ignored.find_by_hash(topic, type_hash).is_some() => Stance::Ignores,
+                Some(_) => Stance::Handles,
+                None => Stance::Unaware,
+            }
+        };
+        self.versions.iter().map(of_version).max()
     }
 
     /// Whether a handler runs for an event. Limits apply only to such events.

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::LOCK;
 
+mod catch_up;
 mod deploys;
 mod failures;
 mod instances;
@@ -67,6 +68,7 @@ macro_rules! event {
 }
 
 event!(Job, "jobs", "job.due.v1");
+event!(Asked, "jobs", "job.asked.v1", reply = u32);
 event!(JobV2, "jobs", "job.due.v2");
 event!(NewType, "jobs", "job.checked.v1");
 event!(NewTopic, "audits", "audit.due.v1");

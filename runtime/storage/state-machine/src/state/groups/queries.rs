@@ -1,7 +1,5 @@
 //! Queries about consumer groups and their members.
 
-use std::sync::Arc;
-
 use tidings_types::ask::is_answers_type;
 use tidings_types::claim::Claim;
 use tidings_types::credential::Permissions;
@@ -57,7 +55,7 @@ pub struct SubscriptionView {
     pub floor: Offset,
     /// The topic's next offset.
     pub end: Offset,
-    /// Number of events that are not settled.
+    /// Number of events that are not settled, or that a catch-up is about to unsettle.
     pub lag: u64,
     /// Number of settled events above the ack floor.
     pub n_acked_above: u64,
@@ -224,9 +222,13 @@ impl<'a> GroupQueries<'a> {
 
     /// Everything the dispatcher needs to start serving all groups.
     pub fn snapshots(self) -> Vec<GroupSnapshot> {
-        let snapshot =
-            |(&id, group): (&GroupId, &Arc<Group>)| group.snapshot(id, &self.state.topics);
-        self.state.groups.iter().map(snapshot).collect()
+        self.ids().filter_map(|group| self.snapshot(group)).collect()
+    }
+
+    pub(crate) fn snapshot(self, group: GroupId) -> Option<GroupSnapshot> {
+        let snapshot = self.state.groups.get(&group)?.snapshot(group, &self.state.topics);
+        let due_types = self.state.added.passed_over.due_types(group).into();
+        Some(GroupSnapshot { due_types, ..snapshot })
     }
 
     /// The totals of a stateful group, with the rows of its asks.
@@ -237,9 +239,14 @@ impl<'a> GroupQueries<'a> {
     }
 
     fn view(self, id: GroupId, group: &Group) -> GroupView {
-        let subscriptions = group.subscriptions.iter();
-        let subscriptions = subscriptions
-            .map(|(&topic, subscription)| self.subscription_view(group, topic, subscription));
+        let due = self.state.passed_over().due(id);
+        let subscriptions = group.subscriptions.iter().map(|(&topic, subscription)| {
+            let mut view = self.subscription_view(group, topic, subscription);
+            // A catch-up that only has to count older events is still pending work.
+            let of_topic = due.iter().filter(|events| events.of.topic == topic);
+            view.lag += of_topic.map(|events| events.n_events.max(1)).sum::<u64>();
+            view
+        });
         GroupView {
             id,
             name: group.name.clone(),

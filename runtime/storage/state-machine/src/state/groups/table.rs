@@ -842,7 +842,8 @@ impl Group {
         read.any(|it| it.is_shared || self.name.is_tick_topic(&it.name)).then_some(ownership)
     }
 
-    /// Everything the dispatcher needs to serve the group.
+    /// Everything the dispatcher needs to serve the group, except the due types, which
+    /// [`passed_over::follow_effects`](crate::state::passed_over::follow_effects) adds.
     pub(crate) fn snapshot(&self, group: GroupId, topics: &Topics) -> GroupSnapshot {
         let subscription = |(&topic, subscription): (&TopicId, &Subscription)| {
             subscription.snapshot(topic, topics.end(topic))
@@ -881,6 +882,7 @@ impl Group {
             timer_topic: self.timer_topic(topics),
             cell_filters: self.subscriptions.keys().filter_map(filtered).collect(),
             cancelled_timers: self.cancellations.timers.clone(),
+            due_types: Box::default(),
         }
     }
 

@@ -328,6 +328,14 @@ impl ReplayMarks {
         }
     }
 
+    /// Notes that the ignored events of a type among these offsets are delivered after all. Their successes then need no
+    /// marks.
+    pub(crate) fn clear_ignored(&mut self, offsets: Range<Offset>, type_hash: TypeHash) {
+        if let Some(of_type) = self.types.get_mut(&type_hash) {
+            of_type.ignored.remove(offsets);
+        }
+    }
+
     /// Notes a success. Passing a type that the event does not have is harmless.
     pub(crate) fn note_success(&mut self, offset: Offset, type_hash: TypeHash) {
         let Some(of_type) = self.types.get_mut(&type_hash) else { return };

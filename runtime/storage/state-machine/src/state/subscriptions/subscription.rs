@@ -97,6 +97,11 @@ impl Subscription {
         assert!(self.n_paused <= self.failed.len(), "only failed events wait for an operator");
     }
 
+    /// Lets a settled event be delivered again. Its topic must still have it.
+    pub(crate) fn unsettle(&mut self, offset: Offset) {
+        self.cursor.remove(offset..offset.next());
+    }
+
     /// Notes the events of timers that have just been appended from `first` on.
     pub(crate) fn note_fired(&mut self, records: &Records, first: Offset) {
         self.marks.note_fired(records, first, &self.cursor);
@@ -190,7 +195,7 @@ impl Subscription {
         failures
     }
 
-    /// Records the attempts on an unsettled event that has failed in another cell, and not yet in this one.
+    /// Records the attempts on an unsettled event that has none yet, such as one that has failed in another cell.
     pub(crate) fn adopt_failures(
         &mut self,
         offset: Offset,
