@@ -127,3 +127,18 @@ mod slow {
         }
     }
 }
+
+#[test]
+fn a_benchmark_that_measured_nothing_or_was_interrupted_has_no_result() {
+    let folder = Folder::new();
+    let bench = |flags: &str| {
+        let mut command = tidings(&format!("bench disk {flags} --data"));
+        command.arg(folder.join("data"));
+        command
+    };
+    let mut process = Process::start(bench("--for 60s"), folder.join("bench.log"));
+    process.wait_until(secs(60), || folder.join("data").exists());
+    assert_eq!(process.terminate().code(), Some(4));
+    assert_contains(&process.log(), "INCONCLUSIVE");
+    assert_eq!(bench("--events 0").exits_with(4).stdout, "");
+}

@@ -6,6 +6,8 @@ use rustix::process::Signal;
 
 use crate::harness::*;
 
+const INTERRUPTED: &str = "INCONCLUSIVE: the run was interrupted by a signal.";
+
 /// A directory in which the demo runs, and in which commands find it.
 struct Demo(Folder);
 
@@ -32,7 +34,7 @@ impl Demo {
     }
 }
 
-/// The first run is killed, and the second is interrupted while a node is down.
+/// The first run is killed, the second is interrupted while a node is down, and the third gets two signals.
 #[test]
 #[ignore = "acceptance"]
 fn the_demo_ends_with_a_verdict_and_leaves_no_process() {
@@ -46,14 +48,23 @@ fn the_demo_ends_with_a_verdict_and_leaves_no_process() {
     signal(second.pid(), Signal::INT);
     let status = second.wait(secs(180));
     let printed = second.log();
-    assert!(status.success() && !demo.has_running_nodes(), "{printed}");
-    assert_contains(&printed, "PASS");
+    assert!(status.code() == Some(4) && !demo.has_running_nodes(), "{printed}");
+    let verdicts: Vec<_> =
+        printed.lines().filter(|line| line.starts_with("INCONCLUSIVE")).collect();
+    assert_eq!(verdicts, [INTERRUPTED], "every sign-up was handled: {printed}");
     for name in ["  kills", "  acknowledged", "  handled"] {
         assert_ne!(line_after(&printed, name).trim(), "0", "{printed}");
     }
     // Outside the checkout, that line has the binary's absolute path.
     let mut lines = printed.lines().filter(|line| !line.contains("export PATH"));
     assert!(lines.all(|line| line.chars().count() <= 80), "{printed}");
+
+    let mut third = demo.start("0s", "starting");
+    signal(third.pid(), Signal::INT);
+    signal(third.pid(), Signal::TERM);
+    assert_eq!(third.wait(secs(60)).code(), Some(4));
+    assert_contains(&third.log(), INTERRUPTED);
+    wait_until(secs(60), || !demo.has_running_nodes());
 }
 
 #[test]

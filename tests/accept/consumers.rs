@@ -275,6 +275,13 @@ fn restarts_of_the_node_and_of_the_consumer_repeat_nothing() {
     assert!(consumer.wait(secs(30)).success());
     becomes(secs(30), json!(1), || node.json("/v1/services/shell")["lag"].clone());
     assert_eq!(n_started(), 2);
+
+    // A second signal cuts the command short, which the exit code must tell.
+    let mut consumer = consume(&node, "", script);
+    consumer.wait_until(secs(60), || n_started() == 3);
+    signal(consumer.pid(), Signal::INT);
+    signal(consumer.pid(), Signal::TERM);
+    assert!(matches!(consumer.wait(secs(30)).code(), Some(130 | 143)));
 }
 
 #[test]

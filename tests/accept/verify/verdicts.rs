@@ -1,7 +1,8 @@
 //! Runs `tidings verify` and checks that its verdict can be trusted.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::process::Command;
+use std::{fs, thread};
 
 use serde_json::Value;
 use tidings_checker::history::{HandlerOutcome, HistoryEvent, jsonl};
@@ -63,6 +64,37 @@ fn runs_pass_and_forged_histories_do_not() {
 
     // A truncated history is inconclusive.
     judge(&text[..text.len() - 10], 4);
+}
+
+/// The first default kill would come after ten seconds.
+#[test]
+#[ignore = "acceptance"]
+fn a_run_without_its_kill_is_inconclusive() {
+    let folder = Folder::new();
+    for words in ["cluster --seed 7 --for 1s --rate 50", "history .tidings/verify/7.jsonl"] {
+        let report = verify_in(&folder, &format!("{words} -o json")).exits_with(4).json();
+        assert_eq!(report["verdict"], "inconclusive");
+        assert_contains(&report["inconclusive"].to_string(), "kill:15s never happened");
+    }
+}
+
+/// The build has a child that would sleep on, and that holds a pipe open.
+#[test]
+#[ignore = "acceptance"]
+fn a_signal_ends_a_run_and_its_build() {
+    let folder = Folder::new();
+    let service = "[services.a]\ncommand = ['true']\nconsume = { a = ['t'] }";
+    folder.write("project.toml", format!("build = './build; true'\n{service}"));
+    folder.write_script("build", "exec 3>alive; echo >started; sleep 120");
+    assert!(Command::new("mkfifo").arg(folder.join("alive")).status().unwrap().success());
+    let pipe = folder.join("alive");
+    let reader = thread::spawn(move || fs::read(pipe));
+    let words = "project project.toml -o json";
+    let mut judge = Process::start(verify_in(&folder, words), folder.join("judge.log"));
+    judge.wait_until(secs(120), || folder.join("started").exists());
+    assert_eq!(judge.terminate().code(), Some(4));
+    assert_contains(&judge.log(), r#""verdict":"inconclusive""#);
+    wait_until(secs(60), || reader.is_finished());
 }
 
 /// Three nodes pass with kills, and the history shows that the handlers really made trouble: a pass of

@@ -17,7 +17,7 @@ const MARGIN: Duration = Duration::from_millis(1_500);
 
 /// Receives SIGTERM and Ctrl-C from its creation on, so that none is lost before
 /// [`ShutdownSignal::wait`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ShutdownSignal {
     is_received: watch::Receiver<bool>,
 }
@@ -26,21 +26,49 @@ impl ShutdownSignal {
     /// Listens for signals.
     ///
     /// The process ends 1.5 s after `drain_timeout` has passed since the signal, whatever its threads
-    /// do. A second signal ends it at once.
+    /// do. A second signal ends it at once, with the exit code that a shell reports for that signal.
     ///
     /// # Errors
     /// If the system provides no thread or refuses to report signals.
     pub fn listen(drain_timeout: Duration) -> io::Result<Self> {
+        Self::listen_with(drain_timeout, |second_signal| match second_signal {
+            Some(signal) => {
+                tracing::warn!("second signal; unfinished events will be redelivered");
+                128 + signal.as_raw_value()
+            }
+            None => {
+                tracing::warn!("shutdown timed out; unfinished events will be redelivered");
+                0
+            }
+        })
+    }
+
+    /// As [`listen`](Self::listen), but calls `before_exit` if it has to end the process. That function gets the
+    /// second signal, or `None` after the timeout, and returns the exit code.
+    ///
+    /// # Errors
+    /// If the system provides no thread or refuses to report signals.
+    pub fn listen_with(
+        drain_timeout: Duration,
+        before_exit: impl FnOnce(Option<SignalKind>) -> i32 + Send + 'static,
+    ) -> io::Result<Self> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let (terminate, interrupt) = {
             let _entered = runtime.enter();
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?)
         };
         let (report, is_received) = watch::channel(false);
-        let work =
-            move || runtime.block_on(end_process(terminate, interrupt, report, drain_timeout));
+        let work = move || {
+            let end = wait_for_forced_end(terminate, interrupt, report, drain_timeout);
+            std::process::exit(before_exit(runtime.block_on(end)))
+        };
         thread::Builder::new().name("tidings-signals".to_owned()).spawn(work)?;
         Ok(Self { is_received })
+    }
+
+    /// Whether a signal has arrived.
+    pub fn is_received(&self) -> bool {
+        *self.is_received.borrow()
     }
 
     /// Waits for the first signal.
@@ -50,25 +78,23 @@ impl ShutdownSignal {
     }
 }
 
-async fn end_process(
+/// Reports the first signal. Returns the second one, or `None` if the shutdown takes too long.
+async fn wait_for_forced_end(
     mut terminate: Signal,
     mut interrupt: Signal,
     report: watch::Sender<bool>,
     drain_timeout: Duration,
-) {
+) -> Option<SignalKind> {
     let mut next = async || {
         tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
+            _ = terminate.recv() => SignalKind::terminate(),
+            _ = interrupt.recv() => SignalKind::interrupt(),
         }
     };
     next().await;
     report.send_replace(true);
     tokio::select! {
-        () = sleep(drain_timeout.saturating_add(MARGIN)) => {
-            tracing::warn!(?drain_timeout, "shutdown timed out; unfinished events will be redelivered");
-        }
-        () = next() => tracing::warn!("second signal; unfinished events will be redelivered"),
+        () = sleep(drain_timeout.saturating_add(MARGIN)) => None,
+        signal = next() => Some(signal),
     }
-    std::process::exit(0);
 }

@@ -306,6 +306,9 @@ pub struct RunInfo {
     /// The faults that were asked for and do not occur, such as `kill:15s`.
     #[serde(default)]
     pub faults_without_effect: Vec<String>,
+    /// Those of them without which the run is inconclusive.
+    #[serde(default)]
+    pub required_faults_missed: Vec<String>,
     /// Most events that are redelivered after a crash of one worker.
     pub worker_in_flight_max: u64,
     /// Acknowledged publishes below which the run is inconclusive.
@@ -313,6 +316,14 @@ pub struct RunInfo {
     /// Effective faults, each close to an acknowledged publish, below which the run is
     /// inconclusive.
     pub faults_min: u64,
+}
+
+impl RunInfo {
+    /// Why the run is inconclusive, if it lacks a fault that it must have.
+    pub fn doubt_about_faults(&self) -> Option<String> {
+        let fault = self.required_faults_missed.first()?;
+        Some(format!("the fault {fault} never happened, because the run is too short for it"))
+    }
 }
 
 /// How a handler ended.

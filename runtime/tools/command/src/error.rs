@@ -41,6 +41,12 @@ pub enum CliError {
 }
 
 impl CliError {
+    /// The error of a test or an injected fault that has proved nothing.
+    pub fn inconclusive(why: &str, help: &str) -> Self {
+        let what = format!("inconclusive: {why}");
+        Self::Node { exit: 4, code: "T0631", what, help: help.to_owned() }
+    }
+
     /// Stable error code.
     pub fn code(&self) -> &str {
         match self {

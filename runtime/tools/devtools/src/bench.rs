@@ -42,6 +42,7 @@ use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun};
 
 use crate::bench::ideal::Ideal;
+use crate::interruption;
 
 const IS_OPTIMIZED: bool = !cfg!(debug_assertions);
 const UNOPTIMIZED_WARNING: &str = "\
@@ -74,6 +75,10 @@ pub enum Command {
 pub fn run(context: &Context, command: Command) -> Result<(), CliError> {
     if !IS_OPTIMIZED {
         context.output.warn(UNOPTIMIZED_WARNING);
+    }
+    // A signal is the regular end of these two.
+    if !matches!(command, Command::Member(_) | Command::Client(_)) {
+        interruption::exit_at_first_signal(&context.output)?;
     }
     match command {
         Command::Publish(args) => publish::run(context, args),
@@ -264,6 +269,10 @@ struct Setup {
 }
 
 fn give(output: &Output, result: &BenchResult, unit: &str) -> Result<(), CliError> {
+    if result.events == 0 {
+        let why = format!("no {unit} were measured");
+        return Err(CliError::inconclusive(&why, "raise --events or --for"));
+    }
     output.one(result, |result| {
         let BenchResult { bench, events, wall_s, p50_us, p99_us, p999_us, max_us, .. } = result;
         let per_second = count(result.events_per_s as u64);

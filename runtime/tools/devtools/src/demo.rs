@@ -27,9 +27,10 @@ use tidings_config::origin::Origin;
 use tidings_config::quantity::{parse_duration, show_duration};
 use tokio::time::{sleep, sleep_until};
 
-use crate::demo::report::{Backlog, Results};
+use crate::demo::report::{Backlog, DemoReport, Results};
 use crate::demo::story::Story;
 use crate::demo::traffic::Traffic;
+use crate::interruption;
 
 const DATA_DIR: &str = ".tidings/demo";
 const KILL_INTERVAL: Duration = Duration::from_secs(8);
@@ -54,7 +55,7 @@ pub struct Args {
     /// Kill the leader this often; 0s for never [default: 8s, except with one node]
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     kill_every: Option<Duration>,
-    /// Stop after this time [default: 1m with kills, otherwise at Ctrl-C]
+    /// Stop after this time, and give a verdict [default: 1m with kills, otherwise never]
     #[arg(long = "for", value_parser = parse_duration, value_name = "DURATION")]
     wall: Option<Duration>,
     #[command(flatten)]
@@ -76,6 +77,34 @@ impl Args {
             wall => wall,
         }
     }
+
+    /// Whether the demo only runs its services until it is stopped, as each node of the demo's cluster does.
+    fn is_server(&self) -> bool {
+        self.rate == 0 && self.duration().is_none()
+    }
+
+    /// Prints the verdict of a demo that has ended, and fails unless it passes.
+    fn conclude(
+        &self,
+        report: Result<DemoReport, CliError>,
+        output: &Output,
+        signal: &ShutdownSignal,
+    ) -> Result<(), CliError> {
+        if self.is_server() {
+            return report.map(drop);
+        }
+        let is_interrupted = signal.is_received();
+        match report {
+            Ok(report) => {
+                report.with_doubts(is_interrupted, self.kill_interval().is_some()).conclude(output)
+            }
+            Err(error) if is_interrupted => {
+                output.warn(&error.to_string());
+                Err(interruption::without_report(output))
+            }
+            Err(error) => Err(error),
+        }
+    }
 }
 
 /// Prints what happens, with the seconds since the sign-ups began.
@@ -90,7 +119,7 @@ impl Timeline<'_> {
     }
 }
 
-/// Runs the command. It fails with exit code 1 if a sign-up was lost, and with 4 if some are still unhandled.
+/// Runs the command. It fails with exit code 1 if a sign-up was lost, and with 4 if it is inconclusive.
 pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
     if let Some(story) = args.story {
         return process::run(story::run(context, story));
@@ -118,7 +147,12 @@ fn with_own_directory(loaded: Loaded) -> Config {
 }
 
 async fn run_one_node(context: &Context, args: Args, config: Config) -> Result<(), CliError> {
-    let mut signal = ShutdownSignal::listen(config.node.drain_timeout)?;
+    let mut signal = if args.is_server() {
+        ShutdownSignal::listen(config.node.drain_timeout)?
+    } else {
+        // The final check has its own deadlines.
+        interruption::listen(&context.output, Duration::MAX, || {})?
+    };
     let node = Node::with(config.clone()).bridges().map_err(process::not_started)?;
     let node = tidings_users::add_to(node);
     let node = tidings_analytics::add_to(tidings_notifications::add_to(node));
@@ -133,7 +167,7 @@ async fn run_one_node(context: &Context, args: Args, config: Config) -> Result<(
     show_progress(&timeline, &args, &client, &traffic, &mut signal).await;
     let report = Results::new(&[client_config]).check(&traffic.stop().await, 0).await;
     running.stop().await;
-    report?.conclude(output)
+    args.conclude(report, output, &signal)
 }
 
 fn welcome(output: &Output, args: &Args, url: &str) {
@@ -160,11 +194,13 @@ fn welcome(output: &Output, args: &Args, url: &str) {
             show_duration(interval)
         ));
     }
-    let end = match args.duration() {
-        Some(duration) => format!("After {}, or when", show_duration(duration)),
-        None => "When".to_owned(),
-    };
-    output.hint(&format!("{end} you press Ctrl-C, it checks that no sign-up was lost.\n"));
+    output.hint(&match args.duration() {
+        Some(duration) => format!(
+            "After {}, it checks that no sign-up was lost.\nCtrl-C stops it early, as inconclusive.\n",
+            show_duration(duration)
+        ),
+        None => "It runs until you press Ctrl-C. Only a demo with --for can pass.\n".to_owned(),
+    });
     if args.open {
         open_browser(output, url);
     }

@@ -4,6 +4,8 @@
 //! the checker and the example services.
 
 // In dependency order: each module uses only the modules above it.
+mod interruption;
+
 pub mod harness;
 
 pub mod verify;

@@ -37,6 +37,7 @@ mod repeat;
 pub mod node;
 
 use std::path::PathBuf;
+use std::pin::pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Subcommand;
@@ -46,6 +47,7 @@ use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
 use tidings_command::progress;
 use tidings_config::quantity::show_duration;
+use tidings_launcher::process_tree::kill_descendants;
 use tidings_launcher::project::Project;
 use tidings_types::seam::{Rng, SplitMix};
 
@@ -53,6 +55,7 @@ use crate::harness::bank::run::{self as bank_run, BankPlan};
 use crate::harness::jobs::run as jobs_run;
 use crate::harness::nemesis::ServiceSetup;
 use crate::harness::run::{self, RunPlan, Screen};
+use crate::interruption;
 use crate::verify::flags::{DEFAULT_KIND, Run};
 use crate::verify::plan::PreparedRun;
 use crate::verify::scenario::{BankLoad, Layout, Load, Scenario};
@@ -115,11 +118,13 @@ enum Command {
 /// Runs the command.
 pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let output = &context.output;
+    let signal = &mut interruption::listen(output, Duration::MAX, kill_descendants)?;
     match args.command {
-        None => carry_out(output, &Run::default().into(), Some(DEFAULT_KIND)),
-        Some(Command::Run(run)) => carry_out(output, &run.into(), None),
+        None => carry_out(output, &Run::default().into(), Some(DEFAULT_KIND), signal),
+        Some(Command::Run(run)) => carry_out(output, &run.into(), None, signal),
         Some(Command::History { file, bank, jobs }) => {
-            let recording = Recording { history: &file, doubts: Vec::new(), repeat_command: None };
+            let recording =
+                Recording { history: &file, doubts: Vec::new(), repeat_command: None, signal };
             if bank {
                 recording.judge_books(output)
             } else if jobs {
@@ -136,6 +141,7 @@ fn carry_out(
     output: &Output,
     scenario: &Scenario,
     implied_kind: Option<&str>,
+    signal: &mut ShutdownSignal,
 ) -> Result<(), CliError> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
@@ -144,7 +150,18 @@ fn carry_out(
     let faults = scenario.faults(project.as_ref())?;
     if let Some(build) = project.as_ref().and_then(|project| project.build.as_ref()) {
         output.hint(&format!("build: {}", build.line));
-        runtime.block_on(build.run())?;
+        runtime.block_on(async {
+            // Dropping the build would kill only its shell, so its future must outlive the search for descendants.
+            let mut building = pin!(build.run());
+            tokio::select! {
+                biased;
+                () = signal.wait() => {
+                    kill_descendants();
+                    Err(interruption::without_report(output))
+                }
+                built = &mut building => built.map_err(CliError::from),
+            }
+        })?;
     }
     let seed = scenario.seed.unwrap_or_else(random_seed);
     let PreparedRun { plan, dir, name_lock: _name_lock } =
@@ -159,7 +176,6 @@ fn carry_out(
         say: &|line| output.hint(line),
         bar: &|n_steps, unit| progress::bar(output, n_steps, unit),
     };
-    let mut signal = runtime.block_on(async { ShutdownSignal::listen(Duration::MAX) })?;
     let failed = |error| file_failed(history, &error);
     match scenario.load {
         Load::Bank(BankLoad { n_accounts, retention, has_restore, .. }) => {
@@ -170,18 +186,18 @@ fn carry_out(
             let (books, doubts) = ran.map_err(failed)?;
             output.hint("checking the books");
             bank::save(history, &books)?;
-            Recording { history, doubts, repeat_command }.judge_books(output)
+            Recording { history, doubts, repeat_command, signal }.judge_books(output)
         }
         Load::Jobs { .. } => {
             let ran = runtime.block_on(jobs_run::run(plan, screen, signal.wait()));
             let doubts = ran.map_err(failed)?;
             output.hint("checking the ledger");
-            Recording { history, doubts, repeat_command }.judge_jobs(output)
+            Recording { history, doubts, repeat_command, signal }.judge_jobs(output)
         }
         Load::Test(_) | Load::File(_) => {
             let doubts = runtime.block_on(run::run(plan, screen, signal.wait())).map_err(failed)?;
             output.hint("checking the history");
-            Recording { history, doubts, repeat_command }.judge_deliveries(output)
+            Recording { history, doubts, repeat_command, signal }.judge_deliveries(output)
         }
     }
 }

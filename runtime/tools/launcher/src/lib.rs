@@ -33,7 +33,7 @@ pub mod ports;
 
 pub mod node_lock;
 
-mod process_tree;
+pub mod process_tree;
 
 pub mod process;
 

@@ -5,9 +5,18 @@
 use std::fs;
 use std::process::Command;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, getpid, kill_process};
 
 use crate::node_lock::state_and_parent;
+
+/// Sends SIGKILL to all descendants of this process.
+pub fn kill_descendants() {
+    for (child, parent) in parents() {
+        if parent == getpid() {
+            kill(child);
+        }
+    }
+}
 
 /// Sends SIGKILL to the whole tree, and returns its processes. They end a moment later.
 pub(crate) fn kill(root: Pid) -> Vec<Pid> {

@@ -21,6 +21,9 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     let Some(run) = facts.run else {
         return doubt("the plan of the run is unknown: its history has no first line".to_owned());
     };
+    if let Some(why) = run.doubt_about_faults() {
+        doubt(why);
+    }
     let n_stored = if tally.has_only_programs() { tally.from_programs } else { tally.acknowledged };
     if n_stored < run.acknowledged_min {
         let n = n_stored;

@@ -107,7 +107,7 @@ async fn kill(context: &Context, targets: Targets) -> Result<(), CliError> {
     for daemon in &daemons {
         rows.push(Done::new(daemon, daemon.kill().await?, "killed"));
     }
-    show(context, &cluster, &rows)
+    check_hit(&cluster, &rows).and(show(context, &cluster, &rows))
 }
 
 /// Stops processes for a while: their connections stay open, but nothing answers.
@@ -125,7 +125,7 @@ async fn pause(context: &Context, targets: Targets) -> Result<(), CliError> {
         }
         rows.push(Done::new(daemon, pid, "paused"));
     }
-    show(context, &cluster, &rows)
+    check_hit(&cluster, &rows).and(show(context, &cluster, &rows))
 }
 
 /// Cuts the links between some nodes and the rest, and waits until the majority is ready again.
@@ -150,9 +150,7 @@ async fn partition(context: &Context, targets: Targets) -> Result<(), CliError> 
         });
     }
     cluster.partition(&side)?;
-    if !wait_until_partitioned(&cluster).await {
-        context.output.warn("some links across the partition are still up; see `tidings node ls`");
-    }
+    let is_partitioned = wait_until_partitioned(&cluster).await;
     if is_majority(&cluster, n_running(&cluster))
         && let Some(leader) = find_leader(&cluster).await
     {
@@ -166,7 +164,13 @@ async fn partition(context: &Context, targets: Targets) -> Result<(), CliError> 
         wait_until_ready(&cluster, &mut majority).await?;
         context.output.hint(&format!("{} leads the majority", leader.id));
     }
-    show(context, &cluster, &rows)
+    let shown = show(context, &cluster, &rows);
+    if !is_partitioned {
+        let why = "some links across the partition are still up";
+        let help = "see `tidings node ls`; `tidings chaos heal` ends the partition";
+        return Err(CliError::inconclusive(why, help));
+    }
+    check_hit(&cluster, &rows).and(shown)
 }
 
 /// Ends a partition, and waits until its nodes have rejoined.
@@ -259,6 +263,15 @@ async fn revive_instances(
     let deployment = Deployment { cluster, project, on_step: &|step| tell_step(output, step) };
     deployment.revive(instances).await?;
     Ok(actions.iter().map(|(daemon, done)| Done::new(daemon, daemon.process(), done)).collect())
+}
+
+/// Fails unless the fault has hit a process, so that no script passes a test that had no fault.
+fn check_hit(cluster: &Cluster, rows: &[Done]) -> Result<(), CliError> {
+    if rows.iter().any(|row| row.pid.is_some()) {
+        return Ok(());
+    }
+    let help = format!("`{}` shows the running processes", cluster.command("tidings ps"));
+    Err(CliError::inconclusive("the fault hit nothing, because no target was running", &help))
 }
 
 fn show(context: &Context, cluster: &Cluster, rows: &[Done]) -> Result<(), CliError> {

@@ -106,11 +106,11 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         n_left -= loop {
             tokio::select! {
                 has_handled = &mut turn => break u64::from(has_handled?),
-                () = next_signal(&mut signals) => if std::mem::replace(&mut is_stopping, true) {
+                signal = next_signal(&mut signals) => if std::mem::replace(&mut is_stopping, true) {
                     context.output.hint("stopped immediately; any unfinished event will be retried");
                     // This signals the command. The runtime would wait for its threads.
                     drop(turn);
-                    std::process::exit(0);
+                    std::process::exit(128 + signal.as_raw_value());
                 } else {
                     context.output.hint("stopping after the current event");
                 },
@@ -137,10 +137,10 @@ fn identity() -> ClientRequest {
     }
 }
 
-async fn next_signal([terminate, interrupt]: &mut [Signal; 2]) {
+async fn next_signal([terminate, interrupt]: &mut [Signal; 2]) -> SignalKind {
     tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
+        _ = terminate.recv() => SignalKind::terminate(),
+        _ = interrupt.recv() => SignalKind::interrupt(),
     }
 }
 

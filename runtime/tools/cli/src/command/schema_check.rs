@@ -229,10 +229,11 @@ impl Subject<'_> {
 }
 
 fn report(context: &Context, findings: &[Finding]) -> Result<(), CliError> {
-    context.output.list(findings, &["TYPE", "RESULT", "CHECK", "REASON"], |it| {
+    // The verdict outranks a closed pipe, which alone exits with 0.
+    let printed = context.output.list(findings, &["TYPE", "RESULT", "CHECK", "REASON"], |it| {
         let reason = it.reason.clone().unwrap_or_default();
         vec![it.event_type.clone(), it.result.to_owned(), it.check.clone(), reason]
-    })?;
+    });
     let n_of = |result| findings.iter().filter(|it| it.result == result).count();
     let n_breaking = n_of("breaking");
     let n_unknown = n_of("unknown");
@@ -243,7 +244,7 @@ fn report(context: &Context, findings: &[Finding]) -> Result<(), CliError> {
     }
     if n_breaking + n_unknown == 0 {
         context.output.next(&["tidings schema ls"]);
-        return Ok(());
+        return printed;
     }
     let mut groups: Vec<_> =
         findings.iter().flat_map(|it| &it.affected).map(|it| printable(it)).collect();

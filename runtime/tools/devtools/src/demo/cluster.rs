@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
@@ -21,6 +22,7 @@ use crate::demo::report::{DemoReport, Results};
 use crate::demo::story::fix_all;
 use crate::demo::traffic::Traffic;
 use crate::demo::{Args, Timeline, show_progress, welcome};
+use crate::interruption;
 
 /// The program of each node: this demo, without traffic of its own.
 const PROGRAM: [&str; 7] = ["tidings", "demo", "--nodes", "1", "--rate", "0", "--quiet"];
@@ -38,17 +40,25 @@ struct Nodes {
 }
 
 pub(super) async fn run(context: &Context, args: Args, config: Config) -> Result<(), CliError> {
-    // The final check has its own deadlines.
-    let mut signal = ShutdownSignal::listen(Duration::MAX)?;
     let dir = args.flags.data.clone().unwrap_or_else(|| PathBuf::from(DEMO_DIR));
+    // The nodes are named one by one, because the browser that `--open` has started is a descendant too.
+    let own_nodes = Arc::<OnceLock<Vec<ClusterNode>>>::default();
+    let to_kill = Arc::clone(&own_nodes);
+    let mut signal = interruption::listen(&context.output, Duration::MAX, move || {
+        for node in to_kill.get().into_iter().flatten() {
+            // The process exits next, so it can do nothing about a failure.
+            let _ = node.daemon().signal(Signal::KILL);
+        }
+    })?;
     let cluster = open_or_create(&dir, &args)?;
+    own_nodes.get_or_init(|| cluster.nodes());
     fix_all(&cluster)?;
     let mut nodes = Nodes { cluster, config, started: Vec::new(), victim: None, n_kills: 0 };
     context.output.hint(&format!("starting {} nodes", args.nodes));
     let report = run_and_check(context, &args, &mut nodes, &mut signal).await;
     nodes.cluster.stop(drop).await?;
     nodes.reap();
-    report?.conclude(&context.output)
+    args.conclude(report, &context.output, &signal)
 }
 
 fn open_or_create(dir: &Path, args: &Args) -> Result<Cluster, CliError> {

@@ -22,6 +22,7 @@ use tokio::time::sleep;
 
 use crate::demo::story::{OUTBOX, readable};
 use crate::demo::traffic::SignUps;
+use crate::interruption;
 
 /// The final check gives up after this long without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -56,7 +57,7 @@ struct Observed {
 }
 
 /// The result of a run. Scripts rely on the names.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub(crate) struct DemoReport {
     verdict: Verdict,
     kills: u64,
@@ -69,6 +70,41 @@ pub(crate) struct DemoReport {
     /// Requests that got no 201, and so no promise.
     unacknowledged: u64,
     longest_pause_ms: u64,
+    /// Why the run is inconclusive.
+    inconclusive: Vec<Doubt>,
+}
+
+/// Why a run without a loss does not pass.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(into = "&'static str")]
+enum Doubt {
+    Interrupted,
+    NoSignUp,
+    Unhandled,
+    NoKill,
+}
+
+impl From<Doubt> for &'static str {
+    fn from(doubt: Doubt) -> Self {
+        match doubt {
+            Doubt::Interrupted => interruption::REASON,
+            Doubt::NoSignUp => "no sign-up was acknowledged, so nothing was checked",
+            Doubt::Unhandled => "the services have not handled every sign-up",
+            Doubt::NoKill => "no leader was killed",
+        }
+    }
+}
+
+impl Doubt {
+    fn error(self) -> CliError {
+        let help = match self {
+            Self::Interrupted => return interruption::error(),
+            Self::NoSignUp => "run the demo with a higher --rate, or a longer --for",
+            Self::Unhandled => "run the demo again, and check `tidings status` meanwhile",
+            Self::NoKill => "run the demo with a --for that is longer than --kill-every",
+        };
+        CliError::inconclusive(self.into(), help)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -204,15 +240,8 @@ impl DemoReport {
             n_unmailed.saturating_sub(observed.n_held_by_notifications),
             n_uncounted.saturating_sub(observed.n_held_by_analytics),
         );
-        let verdict = if lost > 0 {
-            Verdict::Fail
-        } else if n_unhandled > 0 || (acknowledged == 0 && sign_ups.n_failed > 0) {
-            Verdict::Inconclusive
-        } else {
-            Verdict::Pass
-        };
-        Self {
-            verdict,
+        let mut report = Self {
+            verdict: if lost > 0 { Verdict::Fail } else { Verdict::Pass },
             kills,
             acknowledged,
             handled: acknowledged - n_unhandled,
@@ -220,24 +249,52 @@ impl DemoReport {
             lost,
             unacknowledged: sign_ups.n_failed,
             longest_pause_ms: millis(sign_ups.longest_pause),
+            inconclusive: Vec::new(),
+        };
+        if acknowledged == 0 {
+            report.add_doubt(Doubt::NoSignUp);
+        }
+        if n_unhandled > 0 {
+            report.add_doubt(Doubt::Unhandled);
+        }
+        report
+    }
+
+    /// Adds the doubts that the sign-ups do not show.
+    pub(crate) fn with_doubts(mut self, is_interrupted: bool, needs_kill: bool) -> Self {
+        if needs_kill && self.kills == 0 {
+            self.add_doubt(Doubt::NoKill);
+        }
+        if is_interrupted {
+            self.add_doubt(Doubt::Interrupted);
+        }
+        self
+    }
+
+    /// Makes this the first reason for an inconclusive run. A loss fails the run whatever else has happened.
+    fn add_doubt(&mut self, doubt: Doubt) {
+        if self.verdict != Verdict::Fail {
+            self.verdict = Verdict::Inconclusive;
+            self.inconclusive.insert(0, doubt);
         }
     }
 
-    /// Prints the report, and fails unless it passes.
+    /// Prints the report, and fails unless it passes. The verdict outranks a closed pipe, which alone exits with 0.
     pub(crate) fn conclude(&self, output: &Output) -> Result<(), CliError> {
-        output.one(self, Self::text)?;
-        let (exit, help) = match self.verdict {
-            Verdict::Pass => {
-                output.next_here(&["tidings new shop --lang rust", "tidings demo --kill-every 0s"]);
-                return Ok(());
-            }
-            Verdict::Fail => (1, "unless you skipped or discarded events, please report this bug"),
-            Verdict::Inconclusive => {
-                (4, "run the demo again, and check `tidings status` meanwhile")
-            }
-        };
-        let what = "the demo did not pass".to_owned();
-        Err(CliError::Node { exit, code: "T0610", what, help: help.to_owned() })
+        let printed = output.one(self, Self::text);
+        if let Some(doubt) = self.inconclusive.first() {
+            return Err(doubt.error());
+        }
+        if self.verdict == Verdict::Fail {
+            return Err(CliError::Node {
+                exit: 1,
+                code: "T0610",
+                what: "the demo did not pass".to_owned(),
+                help: "unless you skipped or discarded events, please report this bug".to_owned(),
+            });
+        }
+        output.next_here(&["tidings new shop --lang rust", "tidings demo --kill-every 0s"]);
+        printed
     }
 
     fn text(&self) -> String {
@@ -257,7 +314,8 @@ impl DemoReport {
                 format!("FAIL: lost {}.", count_noun(self.lost, "acknowledged sign-up"))
             }
             Verdict::Inconclusive => {
-                "INCONCLUSIVE: the services have not handled every sign-up.".to_owned()
+                let line = |&doubt: &Doubt| format!("INCONCLUSIVE: {}.", <&str>::from(doubt));
+                self.inconclusive.iter().map(line).collect::<Vec<_>>().join("\n")
             }
         };
         format!("{text}\n{verdict}")
@@ -298,6 +356,25 @@ mod tests {
         assert_eq!(verdict("a b c", 3, 0), Verdict::Pass);
         assert_eq!(verdict("a c", 3, 0), Verdict::Fail);
         assert_eq!(verdict("a b c", 2, 0), Verdict::Fail);
+    }
+
+    #[test]
+    fn only_a_finished_run_with_its_kills_and_some_sign_ups_passes() {
+        let handled = Observed { mailed: addresses("a"), n_counted: 1, ..Observed::default() };
+        let one = SignUps { acknowledged: addresses("a"), ..SignUps::default() };
+        let report = |n_kills| DemoReport::new(&one, &handled, n_kills);
+        assert_eq!(report(1).with_doubts(false, true).verdict, Verdict::Pass);
+        assert_eq!(report(0).with_doubts(false, false).verdict, Verdict::Pass);
+        for (report, doubt) in [
+            (report(1).with_doubts(true, true), Doubt::Interrupted),
+            (report(0).with_doubts(false, true), Doubt::NoKill),
+            (DemoReport::new(&SignUps::default(), &Observed::default(), 1), Doubt::NoSignUp),
+        ] {
+            assert_eq!(report.verdict, Verdict::Inconclusive);
+            assert_eq!(report.inconclusive, [doubt]);
+        }
+        let lost = DemoReport::new(&one, &Observed::default(), 0).with_doubts(true, true);
+        assert_eq!(lost.verdict, Verdict::Fail);
     }
 
     #[test]

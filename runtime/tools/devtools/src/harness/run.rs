@@ -33,6 +33,7 @@ use crate::harness::schedule::ScheduledFault;
 use crate::harness::services::DEPENDENT_GROUP;
 use crate::harness::user_command::UserCommand;
 use crate::harness::workload::Workload;
+use crate::interruption;
 
 /// Shortest time that the drain waits for progress; longer runs get their own duration.
 const DRAIN_WAIT_MIN: Duration = Duration::from_secs(60);
@@ -61,6 +62,8 @@ pub struct RunPlan {
     pub programs_left_out: BTreeMap<String, String>,
     /// The faults that were asked for and do not occur, such as `kill:15s`.
     pub faults_without_effect: Vec<String>,
+    /// Those of them without which the run is inconclusive.
+    pub required_faults_missed: Vec<String>,
     pub history: PathBuf,
     /// A user's command that runs beside the workload.
     pub load: Option<UserCommand>,
@@ -107,7 +110,7 @@ pub(super) async fn recorded(
     let probe = CpuProbe::start()?;
     tokio::select! {
         // Dropping the run also stops the nodes.
-        () = end => doubts.push("the run was ended by a signal".to_owned()),
+        () = end => doubts.push(interruption::REASON.to_owned()),
         () = work(recorder.clone(), &mut doubts) => {}
     }
     if let Some(percent) = probe.finish() {
@@ -141,6 +144,7 @@ pub(super) fn expected(plan: &RunPlan) -> RunInfo {
         dependent_group: None,
         programs_left_out: plan.programs_left_out.clone(),
         faults_without_effect: plan.faults_without_effect.clone(),
+        required_faults_missed: plan.required_faults_missed.clone(),
     }
 }
 

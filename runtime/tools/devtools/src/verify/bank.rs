@@ -91,6 +91,7 @@ impl BankReport {
         doubts.extend(program.doubts());
         let new_versions = program.groups.values().filter_map(|group| group.new_version);
         add_process_failures(lines, &mut violations, &mut doubts);
+        doubts.extend(run.doubt_about_faults());
         if doubts.is_empty() {
             doubts.extend(too_little(run, lines, audits.first()));
         }

@@ -53,6 +53,7 @@ impl JobsReport {
             }
         }
         add_process_failures(lines, &mut violations, &mut doubts);
+        doubts.extend(run.doubt_about_faults());
         if doubts.is_empty() {
             doubts.extend(too_little(run, lines, &audit));
         }

@@ -107,7 +107,12 @@ pub(super) fn prepare(
 
     let [load, check] = user_commands(scenario, file.as_ref(), project, &log);
     let without_effect = faults.iter().filter(|fault| !fault.is_in(&planned));
+    // Of the default faults, a short run needs only the kill.
+    let is_required =
+        |fault: &&PeriodicFault| scenario.chosen_faults.is_some() || fault.kind == FaultKind::Kill;
+    let missed = without_effect.clone().filter(is_required);
     let plan = RunPlan {
+        required_faults_missed: missed.map(PeriodicFault::to_string).collect(),
         load,
         check,
         node_settings: project.map(|it| it.node_settings.clone()).unwrap_or_default(),

@@ -351,7 +351,11 @@ impl TestCluster {
     }
 
     /// Cuts a node off from the network until [`TestCluster::reconnect`].
+    ///
+    /// # Panics
+    /// If there is no such node, because the test would pass without its fault.
     pub fn isolate(&self, node: u16) {
+        assert!((1..=self.nodes.len()).contains(&node.into()), "there is no node {node}");
         self.network.isolate(NodeId::new(node.into()));
     }
 
