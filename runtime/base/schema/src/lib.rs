@@ -32,6 +32,7 @@ mod validate;
 pub use rust_type::schema_of;
 #[cfg(feature = "validate")]
 pub use validate::{
-    Budget, CheckedEvents, Compatibility, CompiledSchemas, Flaw, InvalidSchema, Refusal, Schema,
-    TopicRules, UnhandledType, asyncapi, can_read, can_read_transitively, can_replace,
+    Budget, CheckedEvents, Compatibility, CompiledSchemas, Flaw, InvalidSchema, Refusal,
+    RenamedField, Schema, TopicRules, UnhandledType, asyncapi, can_read, can_read_transitively,
+    can_replace, find_renamed_field,
 };

@@ -35,6 +35,8 @@ mod doubts;
 
 mod compatibility;
 
+mod renames;
+
 mod asyncapi;
 
 pub use asyncapi::asyncapi;
@@ -42,5 +44,6 @@ pub use compatibility::{Compatibility, can_read, can_read_transitively, can_repl
 pub use compiled::CompiledSchemas;
 pub use flaw::Flaw;
 pub use meter::Budget;
+pub use renames::{RenamedField, find_renamed_field};
 pub use rules::{CheckedEvents, Refusal, TopicRules, UnhandledType};
 pub use schema::{InvalidSchema, Schema};

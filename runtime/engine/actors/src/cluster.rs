@@ -19,6 +19,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::schema::RegisteredSchema;
 
 use crate::error::{CallError, CommandError};
 
@@ -57,6 +58,13 @@ pub trait Cluster: Any + Send + Sync {
         handled: &'a EventFilters,
         add_handled: Command,
     ) -> BoxFuture<'a, Result<(), CommandError>>;
+
+    /// Describes the optional field whose value a handler would lose if this schema were registered. An instance
+    /// acts with its own credential.
+    fn find_renamed_field(
+        &self,
+        new: NewSchema,
+    ) -> BoxFuture<'_, Result<Option<String>, CommandError>>;
 
     /// Whether a group exists and reads a topic.
     fn is_subscribed<'a>(
@@ -97,6 +105,13 @@ pub trait Cluster: Any + Send + Sync {
         &self,
         groups: BTreeSet<GroupName>,
     ) -> BoxFuture<'_, Result<Vec<(GroupId, GroupName)>, CommandError>>;
+}
+
+/// A schema that is about to be registered.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NewSchema {
+    pub topic: TopicName,
+    pub schema: RegisteredSchema,
 }
 
 /// A wait for the progress of a group on a topic.

@@ -59,6 +59,16 @@ impl CommandError {
     }
 }
 
+/// Why a schema was not registered.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum SchemaError {
+    /// A handler would lose the value of an optional field. The text names the field and the remedies.
+    #[error("{0}")]
+    RenamedField(String),
+    #[error(transparent)]
+    Command(#[from] CommandError),
+}
+
 /// A service that needs the log was started in an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("only a node can run this service, because an instance has no log")]
@@ -71,11 +81,18 @@ pub enum JoinFailure {
     Command(#[from] CommandError),
     #[error(transparent)]
     NoNode(#[from] NoNode),
+    #[error(transparent)]
+    Schema(#[from] SchemaError),
 }
 
 impl JoinFailure {
     /// Whether it lasts until an operator acts.
     pub(crate) const fn is_refusal(&self) -> bool {
-        matches!(self, Self::Command(CommandError::Refused(_)) | Self::NoNode(_))
+        matches!(
+            self,
+            Self::Command(CommandError::Refused(_))
+                | Self::NoNode(_)
+                | Self::Schema(SchemaError::RenamedField(_))
+        )
     }
 }

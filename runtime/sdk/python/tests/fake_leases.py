@@ -97,13 +97,16 @@ class Leases:
             "events": [],
         }
         first = empty | {"fenced": list(self.stale.intersection(body.get("holding", ())))}
+        # Once the service has asked for events, a test may send it one that it no longer wants.
+        has_asked = any(request["max_events"] > 0 for request in self.requests)
+        grants = self._grants if has_asked else asyncio.Queue()
         if call.socket:
             await call.push(first)
             while True:
-                await call.push(empty | await self._grants.get())
+                await call.push(empty | await grants.get())
         with suppress(TimeoutError):
             async with asyncio.timeout(min(body["wait_ms"] / 1000, 0.2)):
-                first |= await self._grants.get()
+                first |= await grants.get()
         return 200, first
 
     def _report(self, body: Any) -> Reply:

@@ -87,6 +87,8 @@ export class Member implements RunHost, Subscriber {
   /** What the current subscription has told the node. */
   #requested = { takesEvents: false, isOpening: true, crashReason: "" };
   #onAnswer: (() => void) | undefined;
+  /** Ends {@link run} with this error. */
+  #fail: (error: unknown) => void = () => {};
 
   constructor(
     readonly plan: Plan,
@@ -172,7 +174,10 @@ export class Member implements RunHost, Subscriber {
       this.#isOpening = false;
       this.#renewIfOutdated();
     });
-    await Promise.all([opened.then(() => this.supervisor.runTasks()), this.#subscribe(opened)]);
+    await Promise.race([
+      new Promise((_, reject) => (this.#fail = reject)),
+      Promise.all([opened.then(() => this.supervisor.runTasks()), this.#subscribe(opened)]),
+    ]);
   }
 
   /** Releases unstarted events, and lets running handlers finish until the deadline. */
@@ -199,7 +204,7 @@ export class Member implements RunHost, Subscriber {
   leaseRequest(): LeaseRequest {
     const { crashReason } = this.supervisor;
     const isBehind = this.#link === "up" && this.shared.readModels.areBehind;
-    this.#requested = { takesEvents: this.#takesEvents, isOpening: this.#isOpening, crashReason };
+    this.#requested = { takesEvents: this.#asksForEvents, isOpening: this.#isOpening, crashReason };
     const waitMs = this.#isOpening
       ? WAIT_MS
       : WAIT_MS_OF_LINK[isBehind ? "catching up" : this.#link];
@@ -271,6 +276,11 @@ export class Member implements RunHost, Subscriber {
     return !this.#isOpening && !this.isDraining && !this.#awaitsReadModel;
   }
 
+  /** Until then, a node may yet reject a handler's schema. */
+  get #asksForEvents(): boolean {
+    return this.#takesEvents && this.#hasSchemas;
+  }
+
   get #awaitsReadModel(): boolean {
     return !this.#declared.broadcast && this.shared.readModels.areBehind;
   }
@@ -278,7 +288,7 @@ export class Member implements RunHost, Subscriber {
   #renewIfOutdated(): void {
     const { takesEvents, isOpening, crashReason } = this.#requested;
     const isCurrent =
-      takesEvents === this.#takesEvents &&
+      takesEvents === this.#asksForEvents &&
       isOpening === this.#isOpening &&
       crashReason === this.supervisor.crashReason;
     if (!isCurrent) this.subscription.renew();
@@ -305,7 +315,7 @@ export class Member implements RunHost, Subscriber {
       this.logger.info({ service, instance }, "the service has joined");
       this.attempts.repeatOverdue();
     }
-    if (!this.#instance) void this.#registerSchemas();
+    if (!this.#instance) this.#registerSchemas().catch(this.#fail);
     this.#instance = instance;
     this.#lastError = undefined;
     this.#link = is_catching_up ? "catching up" : "up";
@@ -320,6 +330,7 @@ export class Member implements RunHost, Subscriber {
         await sleep(WAIT_MS, draining);
     }
     this.#hasSchemas = true;
+    this.#renewIfOutdated();
     this.shared.onReady();
   }
 

@@ -132,10 +132,31 @@ export class Reporter {
       if (queue.isSuspect) break;
     }
     this.#nOpen += 1;
-    this.host.subscription.report(`{"outcomes":[${outcomes}]}`, isLazy).then(
+    const reported =
+      this.#rejectRenamedFields(queues) ??
+      this.host.subscription.report(`{"outcomes":[${outcomes}]}`, isLazy);
+    reported.then(
       (response) => this.#confirm(queues, response),
       (error) => this.#fail(queues, error),
     );
+  }
+
+  /** Rejects a report, as a node would, if it emits or asks a type whose schema renames a field. */
+  #rejectRenamedFields(queues: OutcomeQueue[]): Promise<never> | undefined {
+    const { registry } = this.host;
+    if (!registry.hasRejections) return undefined;
+    try {
+      for (const queue of queues) {
+        for (const { event, outcome } of queue.items.slice(0, queue.nSent)) {
+          if (queue.isVoid(event)) continue;
+          const { emit = [], asks = [] } = outcome;
+          registry.check([...emit, ...asks.flatMap(({ requests }) => requests)]);
+        }
+      }
+      return undefined;
+    } catch (error) {
+      return Promise.reject(error as RequestError);
+    }
   }
 
   #confirm(queues: OutcomeQueue[], response: Partial<ReportResponse>): void {

@@ -163,7 +163,7 @@ suite("the socket", () => {
         ["report", true, 1],
       ],
     );
-    assert.equal(node.subscriptions.length, 1);
+    assert.equal(node.subscriptions.filter(({ body }) => body.max_events > 0).length, 1);
   });
 
   test("heartbeats use the instance's socket, and are not lazy", async (t) => {

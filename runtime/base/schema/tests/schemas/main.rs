@@ -6,6 +6,7 @@ mod compatibility;
 mod decoding;
 mod explanation;
 mod other_tools;
+mod renames;
 mod rules;
 
 use schemars::JsonSchema;

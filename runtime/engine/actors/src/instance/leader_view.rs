@@ -3,24 +3,26 @@
 use std::collections::BTreeSet;
 use std::future::ready;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 
 use tidings_api::RunResultInfo;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::limits::{
-    LEADER_WAIT_MAX, LINK_UNCONFIRMED_BYTES_MAX, STATE_BYTES_MAX, STORE_PAGE_BYTES_MAX,
+    LEADER_WAIT_MAX, LINK_UNCONFIRMED_BYTES_MAX, SCHEMA_BYTES_MAX, STATE_BYTES_MAX,
+    STORE_PAGE_BYTES_MAX,
 };
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::version::ClusterVersion;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use crate::catalog::Catalog;
 use crate::cluster::{
     BoxFuture, CancelError, CancelRequest, CancelScheduled, Cancelled, Cluster, Goal,
-    GroupPosition, ReadStateError, RunLookupError, RunQuery, STORE_QUERY_BYTES_MAX, StoreQuery,
-    StoreReading, Wait, WaitEnd,
+    GroupPosition, NewSchema, ReadStateError, RunLookupError, RunQuery, STORE_QUERY_BYTES_MAX,
+    StoreQuery, StoreReading, Wait, WaitEnd,
 };
 use crate::error::{CallError, CommandError};
 use crate::instance::rpcs::{DescribeCluster, Position, ServedElsewhere, call, send};
@@ -41,6 +43,8 @@ pub(crate) struct LeaderView {
     catalog: Arc<Catalog>,
     /// Whether the leader has described the cluster at least once.
     has_view: AtomicBool,
+    /// The cluster version of the last view.
+    version: AtomicU16,
     reads: Semaphore,
 }
 
@@ -50,6 +54,7 @@ impl LeaderView {
             pubsub,
             catalog,
             has_view: AtomicBool::new(false),
+            version: AtomicU16::new(ClusterVersion::FIRST.get()),
             reads: Semaphore::const_new(READS_MAX),
         }
     }
@@ -64,9 +69,19 @@ impl LeaderView {
         let view = call(&self.pubsub, &rpc).await?;
         catalog.topics.renew(&topics, view.topics);
         catalog.cell.send_replace(view.cell);
+        self.version.store(view.version.get(), Ordering::Relaxed);
         self.has_view.store(true, Ordering::Release);
         catalog.topics.set_limits(&view.full_schedules, &view.disk_quotas);
         Ok(view.nodes)
+    }
+
+    /// Whether the cluster has reached a version. An older leader would decline that version's RPCs until they time out.
+    async fn has_version(&self, version: ClusterVersion) -> Result<bool, CommandError> {
+        let is_reached = || self.version.load(Ordering::Relaxed) >= version.get();
+        if !is_reached() {
+            self.refresh().await?;
+        }
+        Ok(is_reached())
     }
 }
 
@@ -99,6 +114,21 @@ impl Cluster for LeaderView {
         _: Command,
     ) -> BoxFuture<'a, Result<(), CommandError>> {
         Box::pin(ready(Ok(())))
+    }
+
+    fn find_renamed_field(
+        &self,
+        new: NewSchema,
+    ) -> BoxFuture<'_, Result<Option<String>, CommandError>> {
+        Box::pin(async move {
+            // The registration reports a schema that is too large.
+            if new.schema.json.len() > SCHEMA_BYTES_MAX
+                || !self.has_version(ClusterVersion::SECOND).await?
+            {
+                return Ok(None);
+            }
+            call(&self.pubsub, &new).await?
+        })
     }
 
     fn is_subscribed<'a>(

@@ -11,12 +11,13 @@ use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::limits::{CALL_TIMEOUT, LEADER_WAIT_MAX};
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::version::ClusterVersion;
 use tokio::time::{Instant, sleep};
 
 use crate::catalog::topics::VisibleTopic;
 use crate::cluster::{
-    CancelError, CancelRequest, CancelScheduled, Cancelled, GroupPosition, ReadStateError,
-    RunLookupError, RunQuery, StoreQuery, StoreReading, Wait, WaitEnd,
+    CancelError, CancelRequest, CancelScheduled, Cancelled, GroupPosition, NewSchema,
+    ReadStateError, RunLookupError, RunQuery, StoreQuery, StoreReading, Wait, WaitEnd,
 };
 use crate::error::CommandError;
 use crate::messages::peer_message::{PeerReply, PeerRequest};
@@ -33,6 +34,8 @@ rpc!(InstanceReport, "report", ReportReply);
 rpc!(Wait, "wait", Option<WaitEnd>);
 rpc!(CancelRequest, "cancel", Result<Cancelled, CancelError>);
 rpc!(RunQuery, "run_result", Result<RunResultInfo, RunLookupError>);
+// Since cluster version 2. As JSON, the largest schema could exceed `RPC_BYTES_MAX`.
+rpc!(NewSchema, "find_renamed_field", Result<Option<String>, CommandError>, Binary);
 // Cells also send these two to each other.
 rpc!(CancelScheduled, "cancel_scheduled", Result<Cancelled, CancelError>);
 rpc!(StoreQuery, "read_store", Result<StoreReading, ReadStateError>, Binary);
@@ -68,6 +71,8 @@ pub struct ClusterView {
     pub topics: Vec<VisibleTopic>,
     /// The cell, with the shared topics that the instance may use.
     pub cell: Option<CellSettings>,
+    #[serde(default)]
+    pub version: ClusterVersion,
 }
 
 /// An instance's own account of itself. Nothing in it is checked, so it is only for display.

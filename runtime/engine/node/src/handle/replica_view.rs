@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tidings_actors::cluster::{
     BoxFuture, CancelError, CancelRequest, CancelScheduled, Cancelled, Cluster, GroupPosition,
-    ReadStateError, RunLookupError, RunQuery, StoreQuery, StoreReading, Wait, WaitEnd,
+    NewSchema, ReadStateError, RunLookupError, RunQuery, StoreQuery, StoreReading, Wait, WaitEnd,
 };
 use tidings_actors::error::{CallError, CommandError};
 use tidings_api::RunResultInfo;
@@ -50,6 +50,20 @@ impl Cluster for ServerParts {
         add_handled: Command,
     ) -> BoxFuture<'a, Result<(), CommandError>> {
         Box::pin(self.forget_types_except(group, handled, add_handled))
+    }
+
+    fn find_renamed_field(
+        &self,
+        new: NewSchema,
+    ) -> BoxFuture<'_, Result<Option<String>, CommandError>> {
+        Box::pin(async move {
+            if self.find_renamed_field_here(&new).await?.is_none() {
+                return Ok(None);
+            }
+            // The other side may have been fixed, and this node may not have applied that yet.
+            self.replica.catch_up().await?;
+            Ok(self.find_renamed_field_here(&new).await?.map(|field| field.to_string()))
+        })
     }
 
     fn is_subscribed<'a>(

@@ -1,16 +1,35 @@
-//! Checks events that come without a Rust type against the schemas of their topic.
+//! Checks events that come without a Rust type, and new schemas, against the schemas of their topic.
 
 use std::sync::Arc;
 
+use tidings_actors::cluster::NewSchema;
 use tidings_actors::error::CallError;
 use tidings_actors::time::clock::thread_cpu_time;
 use tidings_core::error::PublishError;
-use tidings_schema::{Budget, CheckedEvents, TopicRules};
+use tidings_schema::{Budget, CheckedEvents, RenamedField, TopicRules, find_renamed_field};
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::name::CredentialName;
 
 use crate::handle::NodeHandle;
+use crate::handle::parts::ServerParts;
+
+impl ServerParts {
+    /// Compares a new schema with those that this node has applied.
+    pub(super) async fn find_renamed_field_here(
+        &self,
+        NewSchema { topic, schema }: &NewSchema,
+    ) -> Result<Option<RenamedField>, CallError> {
+        let name = topic.clone();
+        let types = self.replica.read_state(move |state| {
+            let id = state.topics().shown_as(name.as_str()).next()?;
+            Some(state.topics().types(id))
+        });
+        let Some(types) = types.await? else { return Ok(None) };
+        let find = || find_renamed_field(topic, &types, schema);
+        Ok(self.turns.run(schema.credential.as_ref(), find).await)
+    }
+}
 
 impl NodeHandle {
     /// Checks events against the schemas and the groups of their topic, and finds at most `n_refused_max`

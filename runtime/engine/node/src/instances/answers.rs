@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidings_actors::catalog::topics::VisibleTopic;
 use tidings_actors::cluster::{
-    CancelRequest, CancelScheduled, Cancelled, Goal, ReadStateError, RunQuery, StoreQuery, Wait,
-    WaitEnd,
+    CancelRequest, CancelScheduled, Cancelled, Goal, NewSchema, ReadStateError, RunQuery,
+    StoreQuery, Wait, WaitEnd,
 };
 use tidings_actors::instance::rpcs::{
     ClusterView, DescribeCluster, InstanceReport, Position, ReportReply, ServedElsewhere,
@@ -22,6 +22,7 @@ use tidings_types::credential::Permissions;
 use tidings_types::disk_quota::Holder;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::name::{CredentialName, GroupName, TopicName};
+use tidings_types::schema::SchemaOwner;
 
 use crate::bridges::Bridges;
 use crate::instances::links::InstanceLinks;
@@ -39,6 +40,8 @@ pub(crate) enum Answer {
     CancelScheduled(CancelScheduled),
     /// It is the status of this workflow run.
     Run(RunQuery),
+    /// It is the field that this schema renames.
+    RenamedField(NewSchema),
 }
 
 /// The facts beside the replicated state from which the leader answers.
@@ -90,6 +93,17 @@ pub(crate) fn answer(
         reply.encode(&Ok(Cancelled::default()))
     } else if let Some((query, _)) = request.parse::<RunQuery>() {
         return Some(Answer::Run(RunQuery { by: Some(credential.clone()?), ..query }));
+    } else if let Some((mut new, reply)) = request.parse::<NewSchema>() {
+        let credential = credential.as_ref()?;
+        // The registration gives a publisher's schema to the credential too.
+        if let SchemaOwner::Publisher(name) = &mut new.schema.owner {
+            *name = credential.to_string();
+        }
+        if new.schema.owner.check_permission(credential, permissions, &new.topic).is_ok() {
+            new.schema.credential = Some(credential.clone());
+            return Some(Answer::RenamedField(new));
+        }
+        reply.encode(&Ok(None))
     } else if let Some((Position(group), reply)) = request.parse() {
         let mut position = None;
         if permissions.may_join(&group) {
@@ -158,6 +172,7 @@ fn view(
     cell.iter_mut().for_each(|it| it.topics.retain(|name| permissions.may_use(name)));
     ClusterView {
         cell,
+        version: state.version(),
         nodes: replica.members().into_keys().collect(),
 
         full_schedules: state.scheduled().full().iter().copied().filter(may_publish).collect(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidings_actors::actors::pubsub::clocks::Clocks;
 use tidings_actors::cluster::{
-    BoxFuture, CancelRequest, CancelScheduled, Goal, RunQuery, StoreQuery, Wait, WaitEnd,
+    BoxFuture, CancelRequest, CancelScheduled, Goal, NewSchema, RunQuery, StoreQuery, Wait, WaitEnd,
 };
 use tidings_actors::instance::rpcs::RPC_BYTES_MAX;
 use tidings_actors::messages::peer_message::{PeerMessage, PeerRequest, RelayedEvent, RelayedLink};
@@ -272,6 +272,12 @@ impl Gate {
                 query.wait_ms = query.wait_ms.min(millis(WAIT_HELD_MAX));
                 self.answer_with(from, id, query.by.clone(), async move {
                     RunQuery::encode_reply(&cluster.run_result(query).await)
+                });
+            }
+            Some(Answer::RenamedField(new)) => {
+                let cluster = Arc::clone(self.process.cluster());
+                self.answer_with(from, id, new.schema.credential.clone(), async move {
+                    NewSchema::encode_reply(&cluster.find_renamed_field(new).await)
                 });
             }
             // A newer instance may know more RPCs. Its link stays open, because its deliveries use it too.

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use serde_json::value::RawValue;
+use tidings_actors::cluster::NewSchema;
 use tidings_admin::CellScope;
 use tidings_admin::error::FindError;
 use tidings_api::error_codes;
@@ -37,7 +38,7 @@ pub(crate) async fn asyncapi(api: Api, _: Call<DescribeEvents>) -> ApiResult<Val
     description(api.admin().schemas().asyncapi().await?.to_string())
 }
 
-/// Registers a schema. The response has nothing of other owners, because credentials may use this route.
+/// Registers a schema. Credentials may use this route, so it tells nothing of other owners but a renamed field.
 pub(crate) async fn register(api: Api, call: Call<RegisterSchema>) -> ApiResult<RegistrationInfo> {
     let group: Option<GroupName> = field(error_codes::BAD_QUERY, "service", call.query.service)?;
     let (topic, event_type) = topic_and_type(call.path.topic, call.path.r#type)?;
@@ -59,6 +60,12 @@ pub(crate) async fn register(api: Api, call: Call<RegisterSchema>) -> ApiResult<
     let (json, warnings) = caller.in_turn(api.handle(), || checked_text(&sent, &owner)).await?;
     let owner_name = owner.name().to_owned();
     let schema = RegisteredSchema::new(event_type.clone(), owner, json.into());
+    let checked = RegisteredSchema { credential: caller.credential().cloned(), ..schema.clone() };
+    let new = NewSchema { topic: topic.clone(), schema: checked };
+    let renamed = api.handle().process().cluster().find_renamed_field(new).await;
+    if let Some(field) = renamed.map_err(FindError::from)? {
+        return Err(Problem::new(error_codes::RENAMED_FIELD, field));
+    }
     let cells = api
         .admin()
         .cells()

@@ -130,7 +130,8 @@ class Consumer:
             return Demand(0, crash) if crash else None
         if self._awaited_read_model():
             return Demand(0, crash) if self._instance else None
-        return Demand(_EVENTS_MAX, crash)
+        # A node may yet reject a handler's schema.
+        return Demand(_EVENTS_MAX if self._has_registered else 0, crash)
 
     def holding(self) -> list[str]:
         return [token for run in self.attempts.runs for token in run.tokens()]
@@ -199,4 +200,5 @@ class Consumer:
             if isinstance(model, type) and issubclass(model, Event) and not topic.endswith("*"):
                 await self.process.schemas.register_consumer(model, topic, self.service, math.inf)
         self._has_registered = True
+        self._subscription.refresh()
         log.info("%s has joined as the instance %s", self.service, self._instance)

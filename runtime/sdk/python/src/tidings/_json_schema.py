@@ -58,6 +58,30 @@ class _Generator(GenerateJsonSchema):
             generated["type"] = ["string", "number"]
         return generated
 
+    def model_fields_schema(self, schema: Any) -> JsonSchemaValue:
+        """Adds the other names of each field, which tell a node that a rename loses no value."""
+        generated = super().model_fields_schema(schema)
+        if self.mode != "validation":
+            return generated
+        properties = generated.get("properties", {})
+        for name, field in schema["fields"].items():
+            names = self._names_of(name, field.get("validation_alias"))
+            if shown := next((known for known in [*names, name] if known in properties), None):
+                for alias in names:
+                    properties.setdefault(alias, {"x-alias-of": shown})
+        return generated
+
+    def _names_of(self, name: str, alias: str | list[Any] | None) -> list[str]:
+        """`alias` is a name, a path, or a list of paths."""
+        if alias is None:
+            return [name]
+        if isinstance(alias, str):
+            names = [alias]
+        else:
+            paths = alias if isinstance(alias[0], list) else [alias]
+            names = [path[0] for path in paths]
+        return [*names, name] if self._config.validate_by_name else names
+
     def field_is_required(self, field: Any, total: bool) -> bool:
         alias = field.get("validation_alias")
         has_other_name = isinstance(alias, list) or bool(alias and self._config.validate_by_name)

@@ -1,11 +1,13 @@
 //! The parts of the author's API that surround a handler: headers, logs, hooks, start and stop.
 
 mod blocking;
+mod broadcasts;
 mod databases;
 mod headers;
 mod hooks;
 mod lifecycle;
 mod publish_rate;
+mod renamed_fields;
 mod signatures;
 mod versions;
 mod waiting;
