@@ -29,7 +29,7 @@ impl Service for Greedy {
     const NAME: &'static str = "greedy";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.workers(1).broadcast().on(Self::order)
+        plan.workers(1).resume_on_start().on(Self::order)
     }
 }
 

@@ -143,7 +143,12 @@ impl Node {
         F: Future<Output = Result<S, Failure>> + Send + 'static,
     {
         let probes = self.probes.as_ref().cloned().unwrap_or_default();
-        self.services.push(spec(new_service, probes));
+        let is_durable = matches!(self.data, DataDir::Durable(_));
+        let service = spec(new_service, probes).and_then(|service| match service.restart_error {
+            Some(error) if is_durable => Err(error),
+            _ => Ok(service.spec),
+        });
+        self.services.push(service);
         self
     }
 
@@ -208,7 +213,7 @@ impl Node {
     /// own logging.
     ///
     /// The process exits no later than 2 s after `node.drain_timeout`, even if a handler blocks all threads. A second
-    /// signal exits immediately.
+    /// signal exits immediately, with code 128 plus the signal's number.
     ///
     /// A node that conflicts with its cluster exits with code 78, which tells a service manager not to restart it. This
     /// happens if the node has halted or was removed, or if it belongs to a cluster but has no `[cluster]` settings.

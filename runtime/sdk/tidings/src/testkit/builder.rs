@@ -11,13 +11,15 @@ use tidings_actors::service::ServiceSpec;
 use crate::context::{Probes, ServiceContext};
 use crate::failure::{Failure, Handled};
 use crate::plan::{Restart, task_spec};
-use crate::service::{Service, node_task, spec};
+use crate::service::{PlanError, Service, node_task, spec};
 use crate::step_probe::StepProbe;
 
 /// Collects a test's services and tasks. `N` is the kind of node that it starts: a `TestNode` or a
 /// [`TestServer`](super::TestServer).
 pub struct TestBuilder<N> {
     pub(super) services: Vec<ServiceSpec>,
+    /// Why one of them must not run on a node.
+    pub(super) restart_error: Option<PlanError>,
     pub(super) n_attempts: Arc<AtomicU64>,
     pub(super) steps: Arc<StepProbe>,
     node: PhantomData<fn() -> N>,
@@ -48,8 +50,9 @@ impl<N> TestBuilder<N> {
     {
         let n_attempts = Some(Arc::clone(&self.n_attempts));
         let probes = Probes { n_attempts, journal: None, steps: Some(Arc::clone(&self.steps)) };
-        let spec = spec(new_service, probes);
-        self.services.push(spec.unwrap_or_else(|error| panic!("{error}")));
+        let service = spec(new_service, probes).unwrap_or_else(|error| panic!("{error}"));
+        self.services.push(service.spec);
+        self.restart_error = self.restart_error.or(service.restart_error);
         self
     }
 
@@ -90,6 +93,7 @@ impl<N> Default for TestBuilder<N> {
     fn default() -> Self {
         Self {
             services: Vec::new(),
+            restart_error: None,
             n_attempts: Arc::default(),
             steps: Arc::default(),
             node: PhantomData,
@@ -102,6 +106,7 @@ impl<N> Clone for TestBuilder<N> {
         let n_attempts = Arc::clone(&self.n_attempts);
         Self {
             services: self.services.clone(),
+            restart_error: self.restart_error.clone(),
             n_attempts,
             steps: Arc::clone(&self.steps),
             node: PhantomData,

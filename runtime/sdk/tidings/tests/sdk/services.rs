@@ -259,7 +259,7 @@ impl Service for Sink {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         // A short delay, so that events that failed together are retried together.
-        plan.broadcast()
+        plan.resume_on_start()
             .workers(1)
             .on(Self::asked.retry(Retry::exponential(1.millis()..=1.millis()).attempts(3)))
     }

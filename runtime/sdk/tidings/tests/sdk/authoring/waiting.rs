@@ -17,7 +17,7 @@ impl Service for Directory {
     const NAME: &'static str = "directory";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.broadcast().workers(1).on(Self::placed)
+        plan.resume_on_start().workers(1).on(Self::placed)
     }
 }
 

@@ -23,7 +23,7 @@ impl<P: Version> Jobs<P> {
 
 version!(Dumping, |plan| plan.workers(40).on(Jobs::dump));
 version!(Auditing, |plan| plan.on(Jobs::audit));
-version!(Broadcast, |plan| plan.broadcast().on(Jobs::one::<Job>));
+version!(Broadcast, |plan| plan.resume_on_start().on(Jobs::one::<Job>));
 version!(Both, |plan| plan.on(Jobs::one::<Job>).on(Jobs::one::<NewTopic>));
 
 /// Three nodes without services, and a credential for the service of these tests.
