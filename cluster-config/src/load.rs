@@ -294,7 +294,7 @@ mod tests {
         let Row { key, value, default, origin } =
             rows.iter().find(|row| row.key == "node.id").unwrap();
         assert_eq!([key, value, default, &origin.to_string()], ["node.id", "7", "1", set[1].0]);
-        assert_eq!(rows.len(), 59);
+        assert_eq!(rows.len(), 58);
     }
 
     /// An empty variable must not replace the file's token, which would turn authentication off.

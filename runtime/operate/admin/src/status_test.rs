@@ -216,9 +216,10 @@ async fn a_loss_is_a_problem_and_an_incident_on_every_node_after_a_restart() {
     assert_eq!(holding.command, "tidings service rm nightly --dry-run");
 
     topics.change_retention(&topic(), |own| own.drops = true, false).await.unwrap();
-    for command in [Command::Trim { retention: Retention::NONE }, Command::Checkpoint] {
-        cluster.handle(1).run(command).await.unwrap();
-    }
+    cluster.handle(1).run(Command::Trim { retention: Retention::NONE }).await.unwrap();
+    // The restart publishes another event, which must stay.
+    topics.change_retention(&topic(), |own| own.drops = false, false).await.unwrap();
+    cluster.handle(1).run(Command::Checkpoint).await.unwrap();
     cluster.restart_all().await;
     for node in 1..=3 {
         let metric = "tidings_problem_severity{kind=\"events_lost\",subject=\"nightly\"} 3";

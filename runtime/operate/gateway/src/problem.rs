@@ -276,8 +276,8 @@ impl From<&EraseError> for Problem {
         let code = match error {
             EraseError::KeyCount { .. }
             | EraseError::BadKey { .. }
-            | EraseError::NoScope { .. }
             | EraseError::EmptyList { .. } => error_codes::WRONG_SHAPE,
+            EraseError::NoScope { .. } => error_codes::COMMAND_REFUSED,
             EraseError::Unhandled { .. } => error_codes::UNHANDLED_EVENTS,
             EraseError::Busy { .. } => error_codes::TOO_MANY_REQUESTS,
             EraseError::Interrupted { .. } => error_codes::ERASURE_INTERRUPTED,

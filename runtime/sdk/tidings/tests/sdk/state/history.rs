@@ -1,6 +1,6 @@
 //! A state is never built from a part of its events, unless a plan or an operator accepts the gap.
 
-use tidings::api::ResetRequest;
+use tidings::api::{MoveRequest, ResetRequest};
 use tidings_admin::error::SeekError;
 
 use super::*;
@@ -85,4 +85,31 @@ async fn only_a_new_service_must_name_its_start() {
     let problems = node.admin().health().overview().await.unwrap().problems;
     assert!(format!("{problems:?}").contains("`from_earliest()`"), "{problems:?}");
     assert!(node.admin().groups().get(&GroupName::new(Renamed::NAME).unwrap()).await.is_err());
+}
+
+/// The new cell's own topic is complete, but it never got the events that the old cell had deleted.
+#[tokio::test(start_paused = true)]
+async fn a_reset_must_accept_the_gap_of_moved_keys() {
+    let nodes = [TestNode::start(|| Original {}).await, TestNode::start(|| Original {}).await];
+    let cell = crate::cells::join_as_cells(&nodes, "sales").await;
+    let partition = cell.partition_of(b"ada");
+    let (old, new) = (&nodes[usize::from(partition)], &nodes[usize::from(1 - partition)]);
+    sleep(10.secs()).await;
+    old.publish(Sale { customer: "ada".to_owned(), cents: 900 }).await;
+    sleep(10.secs()).await;
+    old.core().trim().await;
+    let name = GroupName::new(Original::NAME).unwrap();
+    let reset = async || new.admin().seeks().reset_state(&name, ResetRequest::default()).await;
+    reset().await.unwrap();
+
+    let partitions = Some(vec![partition]);
+    let request = MoveRequest { to: 2 - partition, partitions, ..MoveRequest::default() };
+    let cells = new.admin().cells();
+    while !cells.move_partitions(request.clone(), None).await.unwrap().moves.is_empty() {
+        sleep(1.secs()).await;
+    }
+    sleep(10.secs()).await;
+    let rejected = reset().await;
+    assert!(matches!(rejected, Err(SeekError::Gap { .. })), "{rejected:?}");
+    assert_eq!(new.state::<Original>("ada").await, Some(900));
 }

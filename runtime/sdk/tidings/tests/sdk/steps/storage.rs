@@ -150,6 +150,8 @@ async fn an_erasure_in_another_topic_spares_the_history_of_a_removed_one() {
     let node = TestNode::builder().start_on(node.stop().await).await;
     let [orders, customers] = ["orders", "customers"].map(|name| TopicName::new(name).unwrap());
     let group = GroupName::new("shop").unwrap();
+    // The leader first has to notice that the node no longer runs the service.
+    sleep(2.mins()).await;
     node.admin().groups().unsubscribe(&group, &orders, false).await.unwrap();
     node.admin().topics().remove(&orders, false).await.unwrap();
     node.admin().topics().create(customers, None).await.unwrap();
