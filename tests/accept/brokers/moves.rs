@@ -118,6 +118,38 @@ fn a_full_topic_moves_out_of_its_cell_once_its_backlog_is_handled() {
     assert_has(&two, &moving, stored);
 }
 
+/// After such a move, the totals of the moved keys would start again from zero in the other cell.
+#[test]
+#[ignore = "broker"]
+fn a_move_is_rejected_while_a_moving_service_emits_to_state_that_stays() {
+    let (_broker, cells) = first_and_empty_cell(Kind::Nats);
+    let post = |cell: &Node, path: &str, body: Value| -> Value {
+        cell.post(path, "application/json", body.to_string()).unwrap().json().unwrap()
+    };
+    let lease = |cell: &Node, service: &str, topic: &str, plan: Value, wait_ms: u64| {
+        let request = json!({ "topics": [topic], "plan": plan, "wait_ms": wait_ms });
+        post(cell, &format!("/v1/services/{service}/lease"), request)
+    };
+    for cell in &cells {
+        cell.run("topic create counted");
+        lease(cell, "counter", "marks", json!({}), 0);
+        lease(cell, "totals", "counted", json!({ "state_version": 1 }), 0);
+    }
+    let [one, _] = &cells;
+    one.post_events("counted", [mark("a", 0)]).unwrap();
+    one.run(&format!("{MOVE_HALF} --dry-run"));
+
+    one.post_events("marks", [mark("a", 1)]).unwrap();
+    let token = lease(one, "counter", "marks", json!({}), 30_000)["events"][0]["token"].take();
+    let emit = json!([{ "topic": "counted", "type": "counted.v1", "key": "a", "data": 1 }]);
+    let outcome = json!({ "token": token, "outcome": "ack", "emit": emit });
+    post(one, "/v1/services/counter/report", json!({ "outcomes": [outcome] }));
+    becomes(PATIENCE, 2, || one.events("counted").len());
+
+    let rejection = one.command(MOVE_HALF).error();
+    assert_contains(&rejection, "the service totals keeps state and reads the topic counted");
+}
+
 #[test]
 #[ignore = "broker"]
 fn a_move_carries_everything_that_belongs_to_a_key() {

@@ -69,11 +69,16 @@ pub async fn plan(link: &CellLink, to: u16, choice: Choice) -> Result<MovePlan, 
     if let Some(offer) = offer {
         let selection =
             Selection { cell: link.cell, epochs: &offer.epochs, catalog: &offer.catalog };
+        survey::check_no_state_stays_behind(link, &offer.catalog).await?;
         plan.load = survey::measure(link, selection).await?;
-        let catalog = offer.catalog.clone();
+        let checked = offer.clone();
         let load = plan.load.clone();
         let spare_bytes = link.host.spare_bytes();
-        link.read(move |state| state.moves().check_backlog(&catalog, &load, spare_bytes)).await??;
+        link.read(move |state| {
+            state.moves().check_renames(&checked, &load)?;
+            state.moves().check_backlog(&checked.catalog, &load, spare_bytes)
+        })
+        .await??;
         make_offer(link, to, offer, plan.load.clone()).await?;
     }
     Ok(plan)

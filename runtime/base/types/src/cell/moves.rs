@@ -195,8 +195,8 @@ pub enum MoveRefused {
     )]
     NotPaused { cell: u16, service: GroupName },
     #[error(
-        "the service {service} keeps state, and also reads the topic {topic}, whose events would stay in cell {cell} \
-         while their state moves; add that topic to cell.topics"
+        "the service {service} keeps state and reads the topic {topic}, which cell {cell} does not share, so a key's \
+         state would be split between cells; add that topic to cell.topics"
     )]
     UnsharedTopic { cell: u16, service: GroupName, topic: TopicName },
     #[error(
@@ -247,4 +247,11 @@ pub enum MoveRefused {
          first"
     )]
     NeedsUpgrade { cell: u16, needed: ClusterVersion },
+    /// Only for a move with [`ClusterVersion::SECOND`].
+    #[error(
+        "the service {service} was renamed in cell {cell}, so an interrupted call would be repeated with another \
+         idempotency key; let its jobs finish, redrive or discard its dead letters, and run `tidings service pause \
+         {service}` for the move"
+    )]
+    Renamed { cell: u16, service: GroupName },
 }

@@ -213,6 +213,7 @@ impl Reception<'_> {
             }
             state.moves().translate_offer(&offer)?;
             state.moves().check_handlers(&load)?;
+            state.moves().check_renames(&offer, &load)?;
             state.moves().check_retention(&load)?;
             state.moves().check_capacity(&load, spare_bytes)
         });

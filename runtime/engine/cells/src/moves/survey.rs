@@ -2,18 +2,21 @@
 
 use std::sync::Arc;
 
-use tidings_types::cell::moves::{MoveLoad, RowTotals, ServiceLoad, TopicLoad};
+use tidings_types::cell::moves::{
+    Catalog, MoveLoad, MoveRefused, RowTotals, ServiceLoad, TopicLoad,
+};
 use tidings_types::cell::{LogPlace, partition_key};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::dead_letter::DeadLetterRow;
-use tidings_types::layout::records::only_event;
+use tidings_types::layout::headers::{CAUSE, SOURCE};
+use tidings_types::layout::records::{Event, only_event};
 use tidings_types::layout::transfer::{BATCH_BYTES, Selection};
 use tidings_types::ownership::Role;
 use tidings_types::store::{KeyRange, Table};
 
 use crate::host::HostError;
 use crate::link::CellLink;
-use crate::moves::common::Pages;
+use crate::moves::common::{MoveError, Pages};
 
 /// The most reads of one table or topic.
 const READS_MAX: u64 = 16;
@@ -73,6 +76,32 @@ pub(super) async fn measure(
         load.topics.insert(name.clone(), events.value);
     }
     Ok(load)
+}
+
+/// Checks that no moving service emits to a stateful service that stays. After the move, a key's events would reach
+/// that service in the other cell, where the key has no state.
+///
+/// Services don't declare where they emit, so this looks at the stored events.
+pub(super) async fn check_no_state_stays_behind(
+    link: &CellLink,
+    catalog: &Catalog,
+) -> Result<(), MoveError> {
+    let is_moving =
+        |service: &str| catalog.groups.values().any(|group| group.name.as_str() == service);
+    for (id, (topic, service)) in link.read(|state| state.moves().topics_of_local_state()).await? {
+        let mut has_moving_emitter = false;
+        sample_events(link, id, |event, _| {
+            has_moving_emitter |=
+                event.header(CAUSE).is_some() && event.header(SOURCE).is_some_and(is_moving);
+        })
+        .await?;
+        if has_moving_emitter {
+            return Err(
+                MoveRefused::UnsharedTopic { cell: link.cell.number, service, topic }.into()
+            );
+        }
+    }
+    Ok(())
 }
 
 /// The partition of a key has nothing to do with its order, so the first rows are a fair sample.
@@ -141,6 +170,32 @@ async fn measure_events(
         return Ok(Measured { value: load, is_estimate: false });
     };
     let ownership = Arc::clone(&link.layout.borrow().ownership);
+    let sample = sample_events(link, topic, |event, place| {
+        if selection.has_key(partition_key(event.key(), event.id()))
+            && ownership.handles(event, place)
+        {
+            load.n_events += 1;
+            load.n_bytes += event.encoded_bytes() as u64;
+        }
+    })
+    .await?;
+    let load = TopicLoad {
+        n_events: sample.scale(load.n_events),
+        n_bytes: sample.scale(load.n_bytes),
+        retention: view.retention,
+    };
+    Ok(Measured { value: load, is_estimate: sample.is_partial() })
+}
+
+/// Visits all events of a small topic, and evenly spaced runs of a large one.
+async fn sample_events(
+    link: &CellLink,
+    topic: TopicId,
+    mut visit: impl FnMut(&Event, LogPlace),
+) -> Result<Sample, HostError> {
+    let Some(view) = link.read(move |state| state.topic(topic)).await? else {
+        return Ok(Sample { n_seen: 0, n_all: 0 });
+    };
     let mut sample = Sample { n_seen: 0, n_all: view.end.since(view.start) };
     let mut next = view.start;
     for number in 0..READS_MAX {
@@ -156,20 +211,10 @@ async fn measure_events(
             let place = LogPlace { index: block.index, at: block.at };
             next = block.offsets().end.min(view.end);
             for (_, event) in block.events().filter(|(offset, _)| *offset >= from) {
-                if selection.has_key(partition_key(event.key(), event.id()))
-                    && ownership.handles(&event, place)
-                {
-                    load.n_events += 1;
-                    load.n_bytes += event.encoded_bytes() as u64;
-                }
+                visit(&event, place);
             }
         }
         sample.n_seen += next.max(from).since(from);
     }
-    let load = TopicLoad {
-        n_events: sample.scale(load.n_events),
-        n_bytes: sample.scale(load.n_bytes),
-        retention: view.retention,
-    };
-    Ok(Measured { value: load, is_estimate: sample.is_partial() })
+    Ok(sample)
 }

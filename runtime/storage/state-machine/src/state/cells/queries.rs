@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use tidings_types::cell::moves::MoveRefused;
 use tidings_types::cell::{Cell, CellConflict, CellSettings, ForeignKey, SENDER_GROUP};
 use tidings_types::disk_quota::Holder;
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::name::TopicName;
+use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 use tidings_types::ownership::{Ownership, Role};
+use tidings_types::version::ClusterVersion;
 
 use crate::state::StateMachine;
 use crate::state::cells::link::{LinkState, MIRROR_CURSORS_MAX};
@@ -108,6 +110,48 @@ impl<'a> CellQueries<'a> {
     /// Whether the cells divide the keys of a group, because it reads a shared topic or has a schedule.
     pub fn is_divided(self, group: GroupId) -> bool {
         self.state.groups.get(&group).is_some_and(|it| it.ownership(&self.state.topics).is_some())
+    }
+
+    /// Checks that a stateful group may subscribe to these topics.
+    ///
+    /// # Errors
+    /// If another cell owns some of its keys, and an unshared topic would change their state here. A group that reads
+    /// all of these topics already may continue, because its topics can no longer be shared; `status` names it.
+    pub(crate) fn check_state_stays_whole(
+        self,
+        service: &GroupName,
+        added: &[TopicName],
+    ) -> Result<(), MoveRefused> {
+        let state = self.state;
+        let has_other_owners = self.ownership().is_some_and(|ownership| {
+            ownership.tenures().any(|(_, tenure)| tenure.role != Role::Owned)
+        });
+        if !has_other_owners || state.version < ClusterVersion::SECOND {
+            return Ok(());
+        }
+        let known = state.group_ids.get(service).and_then(|id| state.groups.get(id));
+        let subscribed = known.into_iter().flat_map(|group| group.subscriptions.keys());
+        let mut topics: BTreeSet<_> = subscribed.filter_map(|&id| state.topic_name(id)).collect();
+        if added.iter().all(|topic| topics.contains(topic)) {
+            return Ok(());
+        }
+        topics.extend(added);
+        let is_divided = |topic: &TopicName| {
+            service.is_tick_topic(topic)
+                || state.topics.id(topic).is_some_and(|id| self.is_shared(id))
+        };
+        let unshared =
+            topics.iter().find(|topic| !service.is_own_topic(topic) && !is_divided(topic));
+        match unshared {
+            Some(&topic) if topics.iter().any(|topic| is_divided(topic)) => {
+                Err(MoveRefused::UnsharedTopic {
+                    cell: self.cell_number(),
+                    service: service.clone(),
+                    topic: topic.clone(),
+                })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Checks the cell settings of a node against this state.

@@ -687,6 +687,60 @@ fn nothing_moves_to_a_cell_whose_service_would_skip_a_type() {
 }
 
 #[test]
+fn a_renamed_service_moves_only_while_it_has_no_work() {
+    let mut old = TestCell::new(1);
+    old.run(Command::RaiseVersion(ClusterVersion::SECOND)).unwrap();
+    let service = GroupName::new("group").unwrap();
+    let check = |cell: &TestCell, load: &ServiceLoad| {
+        let offer = cell.state.moves().offer_of(2, &[0].into()).unwrap();
+        let services = [(service.clone(), load.clone())].into();
+        cell.state.moves().check_renames(&offer, &MoveLoad { services, ..MoveLoad::default() })
+    };
+    let running = ServiceLoad::default();
+    assert_eq!(check(&old, &running), Ok(()));
+
+    let former = GroupName::new("former").unwrap();
+    group_mut(&mut old.state.groups, GROUP).unwrap().former_names.add(former);
+    crate::state::groups::rename::index_former_names(&mut old.state);
+    let rejected = Err(MoveRefused::Renamed { cell: 1, service: service.clone() });
+    let paused = ServiceLoad { is_paused: true, ..ServiceLoad::default() };
+    assert_eq!(check(&old, &running), rejected);
+    assert_eq!(check(&old, &ServiceLoad { n_dead_letters: 1, ..paused.clone() }), rejected);
+    assert_eq!(check(&old, &paused), Ok(()));
+
+    old.publish(&event(MOVING, "job"));
+    old.record_step(at(0));
+    assert_eq!(check(&old, &paused), rejected);
+}
+
+#[test]
+fn a_stateful_service_cannot_mix_shared_and_unshared_topics_once_keys_are_divided() {
+    let topics = |name: &str| [name.to_owned(), "tidings.timers.group".to_owned()];
+    let mut divided = TestCell::new(2);
+    divided.run(Command::RaiseVersion(ClusterVersion::SECOND)).unwrap();
+    let rejected = MoveRefused::UnsharedTopic {
+        cell: 2,
+        service: GroupName::new("group").unwrap(),
+        topic: TopicName::new("local").unwrap(),
+    };
+    assert_eq!(create_group(&mut divided.state, "group", &topics("local")), Err(rejected.into()));
+    create_group(&mut divided.state, "stateless", &["topic".into(), "local".into()]).unwrap();
+    create_group(&mut divided.state, "own", &["tidings.timers.own".into(), "local".into()])
+        .unwrap();
+    let local: Vec<_> = divided.state.moves().topics_of_local_state().into_values().collect();
+    assert_eq!(local, [(TopicName::new("local").unwrap(), GroupName::new("own").unwrap())]);
+
+    let mut whole = TestCell::new(1);
+    whole.run(Command::RaiseVersion(ClusterVersion::SECOND)).unwrap();
+    create_group(&mut whole.state, "group", &topics("local")).unwrap();
+
+    let mut upgraded = TestCell::new(2);
+    create_group(&mut upgraded.state, "group", &topics("local")).unwrap();
+    upgraded.run(Command::RaiseVersion(ClusterVersion::SECOND)).unwrap();
+    create_group(&mut upgraded.state, "group", &topics("local")).unwrap();
+}
+
+#[test]
 fn no_cell_gets_data_of_a_higher_cluster_version() {
     let needed = ClusterVersion::new(ClusterVersion::FIRST.get() + 1);
     let older = TestCell::new(1);

@@ -10,8 +10,10 @@ use tidings_types::cell::moves::{
 use tidings_types::credential::TopicPattern;
 use tidings_types::id::{GroupId, TopicId, TypeHash};
 use tidings_types::layout::transfer::{Fate, KeptAnswer};
+use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::TopicOffset;
 use tidings_types::ownership::Role;
+use tidings_types::version::ClusterVersion;
 
 use crate::state::StateMachine;
 use crate::state::moves::table::{IncomingPhase, Moves, OutgoingPhase};
@@ -197,6 +199,46 @@ impl<'a> MoveQueries<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Checks that a move interrupts no work of a service that was renamed in this cell. Idempotency keys derive from
+    /// its first name, which the other cell does not know.
+    ///
+    /// # Errors
+    /// If such a service is not paused, or has unfinished jobs or dead letters.
+    pub fn check_renames(self, offer: &Offer, load: &MoveLoad) -> Result<(), MoveRefused> {
+        if offer.version < ClusterVersion::SECOND {
+            return Ok(());
+        }
+        for (name, load) in &load.services {
+            let Some(&group) = self.state.group_ids.get(name) else { continue };
+            let is_renamed = !self.state.groups().former_names(group).as_slice().is_empty();
+            let has_work =
+                !load.is_paused || load.n_dead_letters > 0 || self.state.steps().has_steps(group);
+            if is_renamed && has_work {
+                let cell = self.state.cells().cell_number();
+                return Err(MoveRefused::Renamed { cell, service: name.clone() });
+            }
+        }
+        Ok(())
+    }
+
+    /// The topics of the stateful services that stay in this cell when partitions move, each with one such service.
+    pub fn topics_of_local_state(self) -> BTreeMap<TopicId, (TopicName, GroupName)> {
+        let mut topics = BTreeMap::new();
+        for (&id, group) in &self.state.groups {
+            if group.state.is_none() || self.moves_along(id) {
+                continue;
+            }
+            for &topic in group.subscriptions.keys() {
+                if let Some(name) = self.state.topic_name(topic)
+                    && !name.is_internal()
+                {
+                    topics.insert(topic, (name.clone(), group.name.clone()));
+                }
+            }
+        }
+        topics
     }
 
     /// Checks that this cell would keep the events of a move as their cell does. The size limits of the cells may
