@@ -116,6 +116,27 @@ pub(super) fn assert_only_identical_records_share_an_id() {
     assert_eq!((&events[0]["id"], ids.len()), (&json!("e1"), 3), "{ids:?}");
 }
 
+/// Each order becomes a dead letter, which shows the ID that its handler saw.
+#[test]
+#[ignore = "broker"]
+fn different_records_of_a_topic_at_the_broker_get_different_ids() {
+    let broker = Broker::own(Kind::Nats, "");
+    let mut node = Node::new();
+    node.start_payment(&format!(
+        "[broker]\nurl = {:?}\ntopics = [\"orders\"]\npartitions = 1\n",
+        broker.url
+    ));
+    node.bridge_becomes("broker.orders.payment", json!({"state": "running"}));
+    for number in [100, 250] {
+        let order = json!({"number": number, "harm": "fatal"}).to_string();
+        request(&broker, "orders.0.ada", &["ce-id: e1", "ce-type: order.placed.v1"], &order);
+    }
+    wait_until(PATIENCE, || node.list("dead ls payment").len() == 2);
+    let exported = node.printed("dead export payment");
+    assert_contains(&exported, "\"e1\"");
+    assert_contains(&exported, "\"e1~");
+}
+
 #[test]
 #[ignore = "broker"]
 fn a_recreated_stream_repeats_no_id() {

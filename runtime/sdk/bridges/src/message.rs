@@ -335,7 +335,7 @@ pub(crate) fn pass(message: &Message, binding: &Binding) -> Message {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use tidings_cloudevents::json;
     use tidings_types::id::{ProducerId, Sequence, TopicId};
     use tidings_types::layout::records::{Event, Records, RecordsBuilder};
@@ -347,7 +347,7 @@ pub(crate) mod tests {
     const KAFKA: Binding = Binding::KAFKA;
     const DEFAULTS: Defaults<'static> = Defaults { kind: "orders.v1", source: "bridge.in" };
 
-    pub(crate) fn stored(event: &NewEvent<'_>) -> Event {
+    pub(super) fn stored(event: &NewEvent<'_>) -> Event {
         let mut builder = RecordsBuilder::with_capacity(0);
         builder.push(event);
         let records = builder.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));

@@ -157,10 +157,10 @@ pub(crate) fn content_hash(event: &NewEvent<'_>, check: DuplicateCheck) -> Optio
 #[cfg(test)]
 mod tests {
     use tidings_types::layout::headers::Origin;
+    use tidings_types::layout::records::{only_event, single_event};
     use tidings_types::offset::EventPosition;
 
     use super::*;
-    use crate::message::tests::stored;
 
     const RESULT: NewEvent<'_> =
         NewEvent { id: "e1", kind: "a.v1", key: b"ada", time_ms: 5, headers: b"", payload: b"100" };
@@ -210,7 +210,8 @@ mod tests {
             &Origin { position: EventPosition::new(3, 1), ..Origin::default() }.before(b"");
 
         let mut next = RecordIds::default();
-        next.remember(&stored(&NewEvent { id, headers, ..OTHER }));
+        let stored = single_event(TopicId::new(1), &NewEvent { id, headers, ..OTHER });
+        next.remember(&only_event(stored).unwrap());
         assert_eq!(id_of(&mut next, &OTHER, Some(3)), *id);
         assert_eq!(id_of(&mut next, &OTHER, Some(4)), "e1");
     }
