@@ -22,9 +22,6 @@ use sha2::{Digest, Sha256};
 
 pub use crate::event::WORKFLOW_TIMER_TYPE;
 use crate::filter::{EventFilter, EventFilters};
-use crate::layout::headers;
-use crate::layout::records::Event;
-use crate::name::CredentialName;
 
 /// Maps and timers with this prefix belong to workflows. Handlers cannot name them, and deleting a state keeps them.
 pub const RESERVED_PREFIX: &str = "tidings.";
@@ -58,9 +55,9 @@ pub const WORKFLOW_ANSWERS_TYPE: &str = "tidings.answers.tidings.workflow.v1";
 pub const PARENT_HEADER: &str = "workflowparent";
 /// On a signal: the token of the only run that may receive it.
 pub const RUN_HEADER: &str = "workflowrun";
-/// On a start event: the run's [caller](caller_of). Whoever sets it can only give their own result away.
+/// On a start event: the run's [caller](Run::caller). Whoever sets it can only give their own result away.
 pub const CALLER_HEADER: &str = "workflowcaller";
-/// Begins a [caller](caller_of) that is a service. No credential's name has a colon.
+/// Begins a [caller](Run::caller) that is a service. No credential's name has a colon.
 pub const SERVICE_CALLER_PREFIX: &str = "service:";
 
 const HOUR_MS: u64 = 3_600_000;
@@ -140,7 +137,7 @@ pub struct Run {
     /// The start event's [`PARENT_HEADER`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
-    /// [Who has started it](caller_of). Absent if an older library or node was involved.
+    /// Who has started it, and so may read its result. Absent if an older library or node was involved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caller: Option<String>,
     /// The callers that wait for the result.
@@ -343,29 +340,6 @@ impl RunTotals {
         self.n_failed = self.n_failed.saturating_add(new.n_failed).saturating_sub(old.n_failed);
         self.n_finished =
             self.n_finished.saturating_add(new.n_finished).saturating_sub(old.n_finished);
-    }
-}
-
-/// Who may read the result of the run that this event starts, besides the service's operators: a credential's name,
-/// or [`SERVICE_CALLER_PREFIX`] and the service that has emitted it. It is empty if neither is known.
-///
-/// A request can join a run by its ID, so its caller is always the one who gets its answer.
-pub fn caller_of(start: &Event) -> String {
-    let emitter = || headers::emitter(&headers::parse(start.headers()).ok()?);
-    if let Some(request) = start.reply_address() {
-        if request.ask.is_none() {
-            return request.caller.unwrap_or_default().to_owned();
-        }
-        let service = emitter().map(|service| service.to_string()).unwrap_or_default();
-        return format!("{SERVICE_CALLER_PREFIX}{service}");
-    }
-    let credential = start.publisher().filter(|name| CredentialName::new(*name).is_ok());
-    let named = start.header(CALLER_HEADER).filter(|name| CredentialName::new(*name).is_ok());
-    match named.or(credential) {
-        Some(caller) => caller.to_owned(),
-        None => {
-            emitter().map(|service| format!("{SERVICE_CALLER_PREFIX}{service}")).unwrap_or_default()
-        }
     }
 }
 

@@ -26,9 +26,10 @@ use crate::answer::Answer;
 use crate::event::NewEvent;
 use crate::id::{ProducerId, Sequence};
 use crate::limits::{REPLY_BYTES_MAX, TICKET_GROUPS_MAX};
-use crate::name::{FormerNames, GroupName};
+use crate::name::{CredentialName, FormerNames, GroupName};
 use crate::offset::{Offset, TopicOffset};
 use crate::ticket::{Ticket, request_identity};
+use crate::workflow::{CALLER_HEADER, SERVICE_CALLER_PREFIX};
 
 const NOW: &str = "now";
 const LATER: &str = "later";
@@ -193,6 +194,29 @@ impl Reply {
                 Err(BadReply::TooManyGroups { n_groups: groups.len() })
             }
             _ => Ok(()),
+        }
+    }
+}
+
+/// Who may read the result of the run that this event starts, besides the service's operators: a credential's name,
+/// or [`SERVICE_CALLER_PREFIX`] and the service that has emitted it. It is empty if neither is known.
+///
+/// A request can join a run by its ID, so its caller is always the one who gets its answer.
+pub fn caller_of(start: &Event) -> String {
+    let emitter = || headers::emitter(&headers::parse(start.headers()).ok()?);
+    if let Some(request) = start.reply_address() {
+        if request.ask.is_none() {
+            return request.caller.unwrap_or_default().to_owned();
+        }
+        let service = emitter().map(|service| service.to_string()).unwrap_or_default();
+        return format!("{SERVICE_CALLER_PREFIX}{service}");
+    }
+    let credential = start.publisher().filter(|name| CredentialName::new(*name).is_ok());
+    let named = start.header(CALLER_HEADER).filter(|name| CredentialName::new(*name).is_ok());
+    match named.or(credential) {
+        Some(caller) => caller.to_owned(),
+        None => {
+            emitter().map(|service| format!("{SERVICE_CALLER_PREFIX}{service}")).unwrap_or_default()
         }
     }
 }

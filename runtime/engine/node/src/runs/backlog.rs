@@ -15,15 +15,14 @@ use tidings_types::key::key_hash;
 use tidings_types::layout::acks::NextAttempt;
 use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow, DeadReason};
 use tidings_types::layout::records::{Event, only_event};
+use tidings_types::layout::reply::caller_of;
 use tidings_types::layout::row::RowTimer;
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset, TopicOffset};
 use tidings_types::ownership::CellFilter;
 use tidings_types::step::StepResult;
 use tidings_types::store::Table;
 use tidings_types::timer::timer_of;
-use tidings_types::workflow::{
-    DeclaredWorkflow, PARENT_HEADER, RUN_HEADER, WORKFLOW_ANSWERS_TYPE, caller_of,
-};
+use tidings_types::workflow::{DeclaredWorkflow, PARENT_HEADER, RUN_HEADER, WORKFLOW_ANSWERS_TYPE};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::sleep;
 

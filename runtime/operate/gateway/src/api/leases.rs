@@ -20,13 +20,13 @@ use tidings_node::http_consumers::{
     Subscription, Token,
 };
 use tidings_types::key::UncheckedKey;
-use tidings_types::layout::reply::{asked_name, ticket_of};
+use tidings_types::layout::reply::{asked_name, caller_of, ticket_of};
 use tidings_types::layout::row::Row;
 use tidings_types::name::GroupName;
 use tidings_types::offset::TopicOffset;
 use tidings_types::quota::Quota;
 use tidings_types::seam::millis;
-use tidings_types::workflow::{caller_of, is_cancellation};
+use tidings_types::workflow::is_cancellation;
 
 use crate::api::answers::FirstPages;
 use crate::api::open_runs::OpenRuns;

@@ -1,11 +1,12 @@
 //! Decides what a start, a signal, a timer or an ask's answers mean for a key's runs.
 
 use tidings_types::ask::EndedAsk;
+use tidings_types::layout::reply::caller_of;
 use tidings_types::timer::FiredTimer;
 use tidings_types::workflow::{
     AskResult, CANCEL_TIMER_PREFIX, Cancellation, EARLY_SIGNAL_KEPT_MS, EXPIRY_TIMER, Operation,
     PARENT_HEADER, RUN_HEADER, Run, RunState, SIGNALS_TIMER, Signal, TERMINATE_TIMER_PREFIX, Value,
-    WAKE_TIMER, caller_of, token,
+    WAKE_TIMER, token,
 };
 
 use crate::answers::read_page;

@@ -10,12 +10,13 @@ use std::sync::Arc;
 
 use tidings_types::derived_id::timer_token;
 use tidings_types::layout::reply::ReplyBody;
+use tidings_types::layout::reply::caller_of;
 use tidings_types::layout::row::RowTimer;
 use tidings_types::limits::REQUEST_OPEN_MAX;
 use tidings_types::ticket::Ticket;
 use tidings_types::workflow::{
     Cancellation, Expiry, FAILED_MAP, JOURNAL_MAP, OPEN_RUN_ENTRY, OPEN_RUN_MAP, QUEUE_MAP,
-    QUEUED_RUNS_MAX, QueuedRun, RUN_KEPT_MS, RUNS_MAP, Run, RunState, WAKE_TIMER, caller_of, token,
+    QUEUED_RUNS_MAX, QueuedRun, RUN_KEPT_MS, RUNS_MAP, Run, RunState, WAKE_TIMER, token,
 };
 
 use crate::cx::Cx;
