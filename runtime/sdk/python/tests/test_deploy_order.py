@@ -52,7 +52,8 @@ async def test_a_late_handler_gets_the_last_hour_and_the_status_has_the_command_
     pasted = await asyncio.create_subprocess_exec(
         os.environ.get("TIDINGS_BIN", "tidings"),
         *shlex.split(command)[1:],
-        env={"TIDINGS_SERVER": node.url, "TIDINGS_TOKEN": TEST_TOKEN, "PATH": os.environ["PATH"]},
+        f"--server={node.url}",
+        env={"TIDINGS_CREDENTIAL": TEST_TOKEN, "PATH": os.environ["PATH"]},
     )
     assert await pasted.wait() == 0
     await node.advance()
