@@ -92,7 +92,7 @@ const fn advice(cause: LossCause) -> &'static str {
             "The topic has `--overrun drop`: change that, keep its events for longer, or make the service faster."
         }
         LossCause::IdleGroup => {
-            "They had waited a week for it to run. If it is gone for good, remove it with `tidings service rm`."
+            "They had waited a week for it to run. If it is gone for good, see `tidings service rm --help`."
         }
         LossCause::Seek
         | LossCause::Unsubscribed

@@ -112,7 +112,8 @@ async fn a_missing_or_empty_list_of_places_is_refused() {
     let node = accounts().start().await;
     fill(&node, "ann").await;
     let unscoped = erase(node.admin(), EraseRequest { topics: None, ..of_ann() }).await;
-    let (topics, services) = ("commands, counts".to_owned(), "accounts".to_owned());
+    let topics = "commands, counts".to_owned();
+    let services = "accounts".to_owned();
     assert_eq!(unscoped.unwrap_err(), EraseError::NoScope { topics, services });
     for (body, field) in [
         (r#"{"keys": ["ann"], "topics": []}"#, "topics"),

@@ -93,7 +93,8 @@ async fn a_reset_must_accept_the_gap_of_moved_keys() {
     let nodes = [TestNode::start(|| Original {}).await, TestNode::start(|| Original {}).await];
     let cell = crate::cells::join_as_cells(&nodes, "sales").await;
     let partition = cell.partition_of(b"ada");
-    let (old, new) = (&nodes[usize::from(partition)], &nodes[usize::from(1 - partition)]);
+    let old = &nodes[usize::from(partition)];
+    let new = &nodes[usize::from(1 - partition)];
     sleep(10.secs()).await;
     old.publish(Sale { customer: "ada".to_owned(), cents: 900 }).await;
     sleep(10.secs()).await;
