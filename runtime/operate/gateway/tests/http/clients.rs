@@ -286,6 +286,23 @@ fn a_new_state_or_read_model_must_name_its_start_once_events_are_deleted() {
     }
 }
 
+/// The timeout after the errors is the first in a row, so it is no last attempt either.
+#[test]
+fn an_event_outlasts_twenty_attempts_but_not_twenty_timeouts_in_a_row() {
+    let node = served();
+    let plan = json!({"handlers": [{"topic": "users"}], "retry": {"first_ms": 1, "last_ms": 1}});
+    let client = Client::new(&node, "a", plan);
+    publish(&node, &["ann"]);
+    for attempt in 1..=45 {
+        let lease = client.lease();
+        assert_eq!(lease["events"][0]["attempt"], attempt);
+        assert_eq!(lease["events"][0]["is_last_attempt"] == true, attempt == 45, "{attempt}");
+        let outcome = if attempt <= 25 { "retry" } else { "timeout" };
+        client.report_all(&lease, &json!({"outcome": outcome, "error": "no answer"}));
+    }
+    wait_for(&node, "/v1/services/mail/dead/users/0", |dead| dead["attempts"] == 45);
+}
+
 #[test]
 fn a_plan_chooses_the_start_the_attempts_and_a_reaction_to_dead_letters() {
     let node = served();

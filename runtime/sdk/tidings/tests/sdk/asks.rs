@@ -109,7 +109,7 @@ impl Service for Orders {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let retry = Retry::exponential(1.millis()..=1.millis()).attempts(2);
-        plan.on(Self::place.retry(retry))
+        plan.on(Self::place.retry(retry).on_max_attempts(DeadLetter))
             .on(Self::answered.on_max_attempts(DeadLetter))
             .on_dead_letter(Self::given_up)
     }
@@ -544,6 +544,7 @@ async fn answers_from_another_topic_reach_no_handler() {
     let event_type = "tidings.answers.stock.reserve.v1";
     let event = RawEvent { event_type, key: "o", payload, ..RawEvent::default() };
     node.publisher().publish_raw("orders", &event).await.unwrap();
-    node.wait_until_settled("orders").await;
+    let message = crate::skip_paused_event(&node, "orders").await;
+    assert!(message.contains("does not take it from orders"), "{message}");
     assert_eq!(node.attempts(), 0);
 }

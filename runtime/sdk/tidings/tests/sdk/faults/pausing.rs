@@ -304,8 +304,7 @@ mod slow {
         assert_eq!(node.admin().groups().retry_now(&name, RetrySelection::All).await, Ok(0));
     }
 
-    /// A long outage must not use up the attempts of the queued events. Without the circuit
-    /// breaker all of them would be dead letters after three minutes. Instead the group must retry
+    /// A long outage must not use up the attempts of the queued events. The group must retry
     /// one event per second, and go on by itself afterwards, in order per key.
     #[tokio::test(start_paused = true)]
     #[ignore = "slow"]

@@ -297,7 +297,7 @@ async fn key_waits_for_an_entry_of_a_newer_version() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn write_beyond_a_limit_makes_a_dead_letter_and_changes_nothing() {
+async fn write_beyond_a_limit_pauses_its_key_and_changes_nothing() {
     let node = sellers().start().await;
     run(node.publisher(), &[told([put(1, "a")])]).await;
     for (step, limit) in [
@@ -305,9 +305,9 @@ async fn write_beyond_a_limit_makes_a_dead_letter_and_changes_nothing() {
         (Step::Fill(2..8, 200_000), "the limit is 1048576"),
         (put(2, &"x".repeat(1_024)), "in the map by-text has 1045 bytes; the limit is 1024"),
     ] {
-        run(node.publisher(), &[told([Step::Remove(1), step])]).await;
-        let dead_letters = node.dead_letters().await;
-        assert!(dead_letters.iter().any(|it| it.message.contains(limit)), "{limit}");
+        node.publish(told([Step::Remove(1), step])).await;
+        let message = crate::skip_paused_event(&node, "accounts").await;
+        assert!(message.contains(limit), "{message}");
     }
     assert_eq!(stored_names(node.publisher()).await, [1]);
 }

@@ -131,6 +131,8 @@ async fn copy_of_a_timer_in_another_topic_does_not_fire_it() {
         let payload = &serde_json::to_vec(&copy).unwrap();
         let event = RawEvent { id: None, event_type, key: "ann", headers: &[], payload };
         node.publisher().publish_raw("commands", &event).await.unwrap();
+        let message = crate::skip_paused_event(&node, "accounts").await;
+        assert!(message.contains("does not take it from commands"), "{message}");
     }
     assert_eq!(state_after::<Accounts>(node.publisher(), told("ann", [])).await, lines(&["a"]));
     assert_eq!(totals(&node).await.n_timers, 2);
