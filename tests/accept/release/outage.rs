@@ -81,11 +81,14 @@ impl Load {
         let mut n_measured = 0;
         let mut failing = failing.chunks(FAILING_KEYS_PER_PUBLISH);
         let began = SystemTime::now();
-        for n_published in 0..n_seconds * PUBLISHES_PER_SECOND {
-            let due = began + millis(n_published * 1_000 / PUBLISHES_PER_SECOND);
-            let affected = failing.next().unwrap_or_default();
-            let mut lines: Vec<_> =
-                affected.iter().map(|&key| self.reading(key, true, None)).collect();
+        let n_publishes = n_seconds * PUBLISHES_PER_SECOND;
+        let due_of = |idx: u64| began + millis(idx * 1_000 / PUBLISHES_PER_SECOND);
+        let mut lines = Vec::new();
+        for idx in 0..n_publishes {
+            let due = due_of(idx);
+            for &key in failing.next().unwrap_or_default() {
+                lines.push(self.reading(key, true, None));
+            }
             for _ in 0..self.rate.div_ceil(PUBLISHES_PER_SECOND) {
                 let key = self.n_events * KEY_STRIDE % self.n_keys;
                 let is_healthy = !key.is_multiple_of(KEYS_PER_FAILING_KEY);
@@ -93,7 +96,12 @@ impl Load {
                 lines.push(self.reading(key, false, is_healthy.then_some(due)));
             }
             sleep(due.duration_since(SystemTime::now()).unwrap_or_default());
-            self.publish(&lines);
+            // After a slow publish, all events that are due go together, so the delays don't add up.
+            let is_next_due = idx + 1 < n_publishes && due_of(idx + 1) <= SystemTime::now();
+            if !is_next_due || lines.len() as u64 >= FILL_EVENTS {
+                self.publish(&lines);
+                lines.clear();
+            }
         }
         assert_eq!(failing.len(), 0, "the time is too short for so many keys");
         wait_until(secs(60), || latencies().matches('\n').count() >= n_before + n_measured);

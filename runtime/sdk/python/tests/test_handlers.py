@@ -158,11 +158,10 @@ async def test_each_request_gets_its_own_answer(tidings_node: StartNode) -> None
     class Find(tidings.Request[Done | None], topic="jobs", type="find.v1", key=None):
         pass
 
-    service = Service("counter", state=int, on_max_attempts="dead_letter")
-    may_answer = asyncio.Event()
+    service, may_answer = Service("counter", state=int), asyncio.Event()
     finder = Service("finder")
 
-    @service.on
+    @service.on(on_max_attempts="dead_letter")
     async def add(add: Add, cx: Cx[int]) -> object:
         await may_answer.wait()
         cx.state += add.by
@@ -326,7 +325,7 @@ async def test_a_trace_continues_through_a_handler(
 async def test_no_state_builds_on_a_refused_ack(tidings_node: StartNode) -> None:
     service = Service("lists", state=list[int], retry=ONCE)
 
-    @service.on
+    @service.on(on_max_attempts="dead_letter")
     async def append(add: Add, cx: Cx[list[int]]) -> None:
         cx.state.append(add.by)
         if add.by % 20 == 7:

@@ -250,9 +250,9 @@ def test_an_unknown_field_ends_with_its_object() -> None:
 
 
 async def test_keys_of_an_untyped_dict_do_not_lose_a_sum(tidings_node: StartNode) -> None:
-    service = Service("stock", state=dict, on_max_attempts="dead_letter")
+    service = Service("stock", state=dict)
 
-    @service.on
+    @service.on(on_max_attempts="dead_letter")
     async def add(add: Add, cx: Cx[dict[int, int]]) -> None:
         cx.state[7] = cx.state.get(7, 0) + 1
 
