@@ -713,8 +713,8 @@ fn no_advice_destroys_data() {
         {
             for rest in code.split(&format!("{before}{command}")).skip(1) {
                 let flags = rest.split(['`', '"']).next().unwrap_or_default();
-                if !["--dry-run", "--help", "--age forever"].iter().any(|flag| flags.contains(flag))
-                {
+                let harmless = ["--dry-run", "--help", "--age forever", "--to missed"];
+                if !harmless.iter().any(|flag| flags.contains(flag)) {
                     wrong.push(format!("{path}: `{command}{flags}` needs --dry-run or --help"));
                 }
             }

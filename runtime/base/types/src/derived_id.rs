@@ -15,7 +15,7 @@ use uuid::{Builder, Uuid};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::event::{ID_BYTES, id_time_ms};
-use crate::layout::headers::{CAUSE, HEX, KAFKA_KEY, KEY_ENCODING, SOURCE};
+use crate::layout::headers::{CAUSE, CHOSEN_ID, HEX, KAFKA_KEY, KEY_ENCODING, SOURCE};
 use crate::layout::records::Event;
 use crate::layout::row::RowTimer;
 use crate::name::topic_before_renames;
@@ -109,11 +109,15 @@ pub fn late_answers_id<'b>(ask_id: &str, first: u32, buffer: &'b mut [u8; ID_BYT
     write(hash(0, &[ask_id.as_bytes(), b"late", &first.to_le_bytes()]), id_time_ms(ask_id), buffer)
 }
 
+/// Whether an ID has the form of a derived one.
+pub fn looks_derived(id: &str) -> bool {
+    Uuid::try_parse(id).is_ok_and(|id| matches!(id.get_version_num(), 7 | 8))
+}
+
 impl Event {
-    /// Whether it names a cause, and its id has the form of a derived id.
+    /// Whether it was emitted, and its handler did not choose its ID.
     pub fn has_derived_id(&self) -> bool {
-        self.header(CAUSE).is_some()
-            && Uuid::try_parse(self.id()).is_ok_and(|id| matches!(id.get_version_num(), 7 | 8))
+        self.header(CAUSE).is_some() && looks_derived(self.id()) && self.header(CHOSEN_ID).is_none()
     }
 
     /// The key that tells it apart from other events with its ID and type. It is empty for a derived ID, because
@@ -187,6 +191,10 @@ mod tests {
             NewEvent { id: "01a2b4e4-b6f9-7581-917b-16545c0c6905", headers: &headers, ..ORDER };
         assert_eq!(first(emitted), first(NewEvent { time_ms: 2, payload: b"2", ..emitted }));
         assert_eq!(id_time_ms(&first(emitted)), Some(0x01a2_b4e4_b6f9));
+
+        let headers = headers::encode([(CAUSE, "e"), (CHOSEN_ID, "true")].into_iter()).unwrap();
+        let chosen = NewEvent { headers: &headers, ..emitted };
+        assert_ne!(first(chosen), first(NewEvent { key: b"other", ..chosen }));
     }
 
     #[test]

@@ -45,7 +45,8 @@ use crate::telemetry::spans::{self, OpenSpans, PublishSpans};
 /// publishing.
 ///
 /// The log drops an event that is a duplicate by its [`DuplicateCheck`]; a broker that stores the topic
-/// gets every event. If an event reuses an ID, the call fails with [`PublishError::IdInUse`]. `checks` has an item for each event, or is empty if all ids are generated.
+/// gets every event. If an event reuses an ID, the call fails with [`PublishError::IdInUse`]. `checks` has an item for
+/// each event, or is empty if all ids are generated.
 #[derive(Clone)]
 pub struct RawPublisher {
     inner: Arc<Inner>,

@@ -8,7 +8,6 @@ pub(crate) mod policy;
 pub mod row_edits;
 pub(crate) mod spec;
 pub mod steps;
-pub(crate) mod timeout_streaks;
 pub(crate) mod worker_events;
 
 pub use event_source::EventSource;

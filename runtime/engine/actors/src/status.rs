@@ -9,3 +9,4 @@ pub mod flushes;
 pub mod read_models;
 pub mod registry;
 pub mod summary;
+pub(crate) mod timeout_streaks;

@@ -301,7 +301,8 @@ impl Emitted {
                 Route::Queued => return self.check_size(call),
             }
         } else {
-            of_emitted(&event, delay_ms, &cause.delivery, call.group(), &propagated)
+            let check = request.duplicate_check();
+            of_emitted(&event, check, delay_ms, &cause.delivery, call.group(), &propagated)
                 .map_err(|reason| Problem::new(error_codes::BAD_EVENT, reason))?
         };
         let event = NewEvent { headers: &headers, ..event };

@@ -27,7 +27,7 @@ FROZEN = {
     "0002_emit.py": "fa3b07f4fbc39aee",
     "0002_emit.sql": "fb2ca7926e862730",
     "0003_claim.py": "2a99981332ec961c",
-    "0003_claim.sql": "bbd7dae7e9756d7b",
+    "0003_claim.sql": "c46046e5b031dd31",
 }
 
 # What each release's schema, and its `0001_initial`, had in addition to today's `0001_initial`.

@@ -109,6 +109,7 @@ impl Emitted {
         let new = encoded.event(id, time_ms);
         let headers = headers::of_emitted(
             &new,
+            id.duplicate_check(),
             delay_ms,
             &cause.delivery,
             context.service(),

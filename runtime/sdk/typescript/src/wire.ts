@@ -220,6 +220,7 @@ export interface components {
             answers?: components["schemas"]["AnswerPage"] | undefined;
             asked_ms?: number | undefined;
             attempt: number;
+            caller?: string | undefined;
             data: Json;
             data_base64?: string | undefined;
             fence: number;
@@ -242,6 +243,7 @@ export interface components {
             token: string;
             topic: string;
             type: string;
+            unchecked_key?: string | undefined;
             wants_reply?: boolean | undefined;
         };
         LeasedState: {

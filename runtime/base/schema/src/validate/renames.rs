@@ -1,5 +1,4 @@
-//! Finds the renamed optional field that a new schema would lose: the handler decodes every event, and silently takes
-//! the field's default.
+//! Finds a renamed optional field, for which a handler would silently take the default.
 //!
 //! A *gap* is an optional field that a handler reads and a publisher does not write, beside a field of the same JSON
 //! type that the publisher writes and the handler ignores. Adding or removing optional fields leaves gaps too, so a gap
@@ -59,6 +58,13 @@ pub fn find_renamed_field(
     }
     let fields = Fields::of(new);
     let earlier: Vec<_> = earlier.into_iter().map(Fields::of).collect();
+    let peers = types.schemas.iter().filter(|schema| {
+        schema.event_type == new.event_type
+            && schema.owner.is_publisher() == new.owner.is_publisher()
+    });
+    // Only an owner's first schema is compared with them.
+    let peers: Vec<_> =
+        if earlier.is_empty() { peers.map(Fields::of).collect() } else { Vec::new() };
     counterparts(types, new).into_iter().find_map(|owner| {
         let others: Vec<_> = versions_of(&owner).into_iter().map(Fields::of).collect();
         let other = others.first()?;
@@ -67,7 +73,7 @@ pub fn find_renamed_field(
         let gap = gaps(writer, reader).into_iter().find(|gap| {
             let (own_name, other_name) =
                 if is_publisher { (gap.written, gap.read) } else { (gap.read, gap.written) };
-            Evidence { gap, own_name, other_name }.shows_rename(&earlier, &others)
+            Evidence { gap, own_name, other_name }.shows_rename(&earlier, &others, &peers)
         })?;
         let (publisher, service) =
             if is_publisher { (&new.owner, &owner) } else { (&owner, &new.owner) };
@@ -147,8 +153,9 @@ struct Evidence<'a> {
 }
 
 impl Evidence<'_> {
-    /// Takes the registered versions of this owner and of the other one, each newest first.
-    fn shows_rename(&self, own: &[Fields], others: &[Fields]) -> bool {
+    /// Takes the registered versions of this owner and of the other one, each newest first. `peers` are the schemas of
+    /// all owners on this owner's side.
+    fn shows_rename(&self, own: &[Fields], others: &[Fields], peers: &[Fields]) -> bool {
         let Self { gap, own_name, other_name } = *self;
         let are_distinct = |version: &Fields| {
             [own_name, other_name].into_iter().all(|name| {
@@ -165,7 +172,9 @@ impl Evidence<'_> {
             return has(previous, other_name) && !own.iter().any(has_only_own);
         }
         let mut changes = others.iter().zip(others.iter().skip(1));
-        gap.is_only_difference
+        // A running program becomes a new owner when it gets a credential, or its service a new name.
+        let is_new_name = !peers.iter().any(|peer| has(peer, own_name));
+        (gap.is_only_difference && is_new_name)
             || changes.any(|(after, before)| has_only_own(before) && has(after, other_name))
     }
 }

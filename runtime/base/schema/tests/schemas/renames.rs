@@ -77,6 +77,7 @@ fn a_rename_is_rejected_in_any_order() {
         // No version shows it, but the types differ in nothing else.
         "billing: cents discount; shop: cents rebate",
         "shop: cents rebate; billing: cents discount",
+        "billing: cents discount; shop: cents discount; app: cents rebate",
     ] {
         assert!(deploy(steps).is_err(), "{steps}");
     }
@@ -110,6 +111,9 @@ fn other_changes_are_accepted() {
         "billing: cents; shop: cents discount; shop: cents rebate",
         // A new service reads a few fields, and one that is yet to come.
         "shop: cents tax fee; billing: cents tip",
+        // An accepted publisher gets a credential, and a second publisher leaves out an optional field.
+        "shop: cents; billing: cents tip; shop: cents tax; app: cents tax",
+        "shop: cents tax tip; billing: cents tip; app: cents tax",
         // A missing required field fails loudly.
         "billing: discount!; shop: discount; shop: rebate",
         // A deliberate rename, and rollbacks of both sides, also with other changes.

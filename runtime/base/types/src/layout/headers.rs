@@ -33,6 +33,8 @@ use crate::priority::Priority;
 pub const CAUSE: &str = "causationid";
 /// Header with the group whose handler emitted the event. Named as in CloudEvents.
 pub const SOURCE: &str = "source";
+/// Header of an emitted event whose handler chose an ID that has the form of a derived one.
+pub const CHOSEN_ID: &str = "chosenid";
 /// Header with the key of a record at Kafka, if that is not the key of its event.
 pub const KAFKA_KEY: &str = "kafka-key";
 /// Header with the subject of another program's NATS message, if that is not the key of its event.

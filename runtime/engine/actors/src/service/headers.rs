@@ -1,8 +1,10 @@
 //! The headers of a delivered event, and the headers that an emitted event inherits from it.
 
 use tidings_core::worker_batches::Delivery;
+use tidings_types::derived_id::looks_derived;
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
-use tidings_types::layout::headers::{self, CAUSE, KAFKA_KEY, KEY_ENCODING, SOURCE};
+use tidings_types::layout::headers::{self, CAUSE, CHOSEN_ID, KAFKA_KEY, KEY_ENCODING, SOURCE};
 use tidings_types::rounds::{self, ROUNDS};
 
 /// The headers that are always propagated. Every emitted event inherits these: W3C Trace Context, and the CloudEvents
@@ -11,7 +13,7 @@ const ALWAYS_PROPAGATED: [&str; 3] = ["traceparent", "tracestate", "correlationi
 /// The headers that say which bytes the key has at Kafka. An emitted event inherits them together with the key.
 const OF_KEY: [&str; 2] = [KEY_ENCODING, KAFKA_KEY];
 /// The headers that tidings sets on emitted events, and that authors can neither set nor propagate.
-const RESERVED: [&str; 3] = [CAUSE, SOURCE, ROUNDS];
+const RESERVED: [&str; 4] = [CAUSE, SOURCE, ROUNDS, CHOSEN_ID];
 /// The shortest delay that counts as intended. An event with this delay repeats on purpose, like a timer, so its rounds
 /// are not counted.
 const INTENDED_DELAY_MS: u64 = 50;
@@ -39,13 +41,19 @@ pub fn is_reserved(name: &str) -> bool {
 /// If one of its own headers is reserved.
 pub fn of_emitted(
     event: &NewEvent<'_>,
+    check: DuplicateCheck,
     delay_ms: u64,
     cause: &Delivery,
     group: &str,
     propagated: &[&str],
 ) -> Result<Vec<u8>, String> {
     let counts_rounds = delay_ms < INTENDED_DELAY_MS && cause.event.header(CAUSE).is_some();
-    encode(event, counts_rounds, cause, group, propagated)
+    let mut encoded = encode(event, counts_rounds, cause, group, propagated)?;
+    // Events with a derived ID are the same whatever their key, so a chosen ID must not pass for one.
+    if check != DuplicateCheck::Off && looks_derived(event.id) {
+        headers::put(&mut encoded, CHOSEN_ID, "true");
+    }
+    Ok(encoded)
 }
 
 /// As [`of_emitted`], for a request of an ask or for the event with its answers. These have no rounds, because a key

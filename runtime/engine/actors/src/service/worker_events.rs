@@ -28,8 +28,8 @@ use crate::publish::RawPublisher;
 use crate::service::event_source::EventSource;
 use crate::service::policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
 use crate::service::row_edits::{apply_checkpoint, row_of};
-use crate::service::timeout_streaks::TimeoutStreaks;
 use crate::status::decode_failures::DecodeFailures;
+use crate::status::timeout_streaks::TimeoutStreaks;
 use crate::telemetry::spans::{self, AttemptNames, ProcessSpans};
 
 /// Shortest delay that a handler can ask for. Such retries use no attempt, so without it they could spin.

@@ -14,8 +14,8 @@ use tidings_types::layout::acks::cut_message;
 use tidings_types::name::GroupName;
 
 use crate::delivery::worker_inbox::WorkerInbox;
-use crate::service::timeout_streaks::TimeoutStreaks;
 use crate::status::decode_failures::DecodeFailures;
+use crate::status::timeout_streaks::TimeoutStreaks;
 
 /// Stands for every key hash, among the keys that an error text may quote.
 pub(crate) const ANY_KEY: u64 = u64::MAX;

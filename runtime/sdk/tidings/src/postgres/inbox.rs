@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings_types::layout::headers::CAUSE;
+use tidings_types::layout::headers::{CAUSE, CHOSEN_ID};
 use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
@@ -133,8 +133,8 @@ impl InboxRow<'_> {
     async fn insert_or_find(self, client: &Client) -> Result<Found, Error> {
         let event = self.event;
         let key = String::from_utf8_lossy(event.key());
-        let is_emitted = if event.header(CAUSE).is_some() { "true" } else { "false" };
-        let more = [event.event_type(), &key, is_emitted];
+        let may_be_derived = event.header(CAUSE).is_some() && event.header(CHOSEN_ID).is_none();
+        let more = [event.event_type(), &key, if may_be_derived { "true" } else { "false" }];
         // This repeats only if somebody deletes the row between the two statements.
         loop {
             let claim = self.query(client, CLAIM, event.source(), &more).await?;

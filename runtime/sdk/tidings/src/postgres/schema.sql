@@ -93,7 +93,7 @@ end $$;
 -- Inserts an event's row into the inbox, unless the event has one. It waits for another transaction that has inserted
 -- the row, whereas a select would not see it. Events with another type or key may share an ID. The later ones get their
 -- own rows, whose source ends with their digest, so use row_source to find the row again. is_emitted says whether the
--- event has the header causationid.
+-- event has the header causationid, and no header chosenid.
 create or replace function tidings.claim(
     service text, event_topic text, event_source text, event_id text, event_type text, event_key text, is_emitted boolean,
     out is_new boolean, out row_source text
@@ -150,6 +150,7 @@ declare
     event record;
     kind text;
     digest bytea;
+    looks_derived boolean;
     header record;
     names text[];
     members text[];
@@ -168,6 +169,7 @@ begin
         -- when a new version also emits another type. A UUIDv7 cause passes on its time; otherwise the ID is a UUIDv8.
         kind := event.topic || ' ' || event.type;
         counts := counts || jsonb_build_object(kind, coalesce((counts ->> kind)::int, 0) + 1);
+        looks_derived := event.id ~* '^[0-9a-f]{8}-?[0-9a-f]{4}-?[78][0-9a-f]{3}-?[0-9a-f]{4}-?[0-9a-f]{12}$';
         if event.id is null then
             digest := sha256(convert_to(left(array_to_json(array[
                 cause ->> 'consumer_group', cause ->> 'topic', cause ->> 'source', cause ->> 'id', event.topic, event.type
@@ -205,7 +207,7 @@ begin
         inherits_key := event.key <> '' and event.key = cause ->> 'key';
         for header in select pair ->> 0 as name, pair ->> 1 as value from jsonb_array_elements(event.headers) as pair loop
             names := names || lower(header.name collate "C");
-            if names && '{causationid, source, causationrounds}' then
+            if names && '{causationid, source, causationrounds, chosenid}' then
                 return 'the header ' || header.name || ' is set by tidings';
             end if;
             inherits_key := inherits_key and header.name <> all (key_headers);
@@ -219,6 +221,11 @@ begin
                 members := members || (to_json(header.name) || ':' || header.value);
             end if;
         end loop;
+
+        -- Events with a derived ID are the same whatever their key, so a chosen ID must not pass for one.
+        if looks_derived then
+            members := members || '"chosenid":"true"'::text;
+        end if;
 
         -- In the log, an escape takes one byte, and a header has 4 bytes of framing instead of JSON's 5.
         header_bytes := octet_length(convert_to(

@@ -234,7 +234,9 @@ impl Service for Announcer {
 
 impl Announcer {
     async fn order_placed(&mut self, order: OrderPlaced, cx: &mut Cx) -> Handled {
-        cx.emit(OrderPlaced { number: 100, ..order }.with_id("announcement"));
+        // It has the form of a derived ID, whose key would not count.
+        let id = "01a2b4e4-b6f9-7581-917b-16545c0c6905";
+        cx.emit(OrderPlaced { number: 100, ..order }.with_id(id));
         Ok(())
     }
 }

@@ -30,7 +30,7 @@ export function inboxEvent(service: string, event: LeasedEvent): InboxEvent {
     id: event.id,
     type: event.type,
     key: event.key ?? "",
-    is_emitted: header("causationid") !== undefined,
+    is_emitted: header("causationid") !== undefined && header("chosenid") === undefined,
   };
 }
 

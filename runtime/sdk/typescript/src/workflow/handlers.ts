@@ -64,7 +64,7 @@ async function start(store: RunStore): Promise<void> {
     input: { json: payloadOf(cx) },
     started_ms: store.nowMs(),
     parent: cx.header(PARENT_HEADER),
-    caller: callerOf(cx.event),
+    caller: cx.event.caller,
     tickets: ticket ? [ticket] : undefined,
     generation: 0,
     has_journal: false,
@@ -82,18 +82,13 @@ async function start(store: RunStore): Promise<void> {
   await journal.flush();
 }
 
-/** Who may read the result of the run that an event starts. It is empty for operators, and an older node omits it. */
-function callerOf(start: { id: string; caller?: string | undefined }): string | undefined {
-  return start.caller;
-}
-
 /** A repeated start by the same caller shares the first run's result. */
 function join(store: RunStore, run: StoredRun): void {
   const { cx, ticket } = store;
   if (run.workflow !== cx.eventType)
     throw new Fatal(`this ID already belongs to ${describeRun(run)}; use another ID`);
   if (!ticket) return;
-  const caller = callerOf(cx.event);
+  const { caller } = cx.event;
   if (caller && (run.caller ?? caller) !== caller)
     return store.fail(ticket, "this ID belongs to another caller's run; use another ID");
   if (run.finished_ms) return store.answerWith(ticket, run);

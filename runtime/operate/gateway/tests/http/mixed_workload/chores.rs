@@ -4,10 +4,12 @@ use futures_util::future::join4;
 use serde_json::{Value, json};
 use tidings_log::Disk;
 use tidings_types::cell::{Cell, CellSettings, Partitioner};
+use tidings_types::layout::catch_up::CatchUpChange;
 use tidings_types::layout::cell_command::CellCommand;
 use tidings_types::layout::command::Command;
 use tidings_types::memory_scale::MemoryScale;
 use tidings_types::name::TopicName;
+use tidings_types::offset::LogIndex;
 use tidings_types::version::ClusterVersion;
 
 use super::cluster::{Cluster, NODES, items};
@@ -137,6 +139,9 @@ pub(super) async fn lose_archive_in_power_failure(cluster: &Cluster) {
 pub(super) async fn propose_deployment_commands(cluster: &Cluster) {
     let leader = cluster.leader().await;
     leader.run(Command::RaiseVersion(ClusterVersion::NEWEST)).await.unwrap();
+    let group = leader.read_state(|state| state.groups().ids().next()).await.unwrap().unwrap();
+    let change = CatchUpChange::Finish { read_at: LogIndex::ZERO, found: Vec::new() };
+    leader.run(Command::CatchUp { group, change }).await.unwrap();
     leader.run(Command::LoadAsks { rows: Vec::new() }).await.unwrap();
     leader.run(Command::SetMemoryScale(MemoryScale::of_budget(512 << 20))).await.unwrap();
     let cell =

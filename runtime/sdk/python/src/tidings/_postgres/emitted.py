@@ -35,7 +35,8 @@ class InboxEvent(NamedTuple):
         """A reaction to a dead letter has its own row, so that a redrive is still handled."""
         consumer = f"{service}/dead-letter" if event.given_up else service
         source = next((value for name, value in event.headers if name == "source"), "")
-        is_emitted = any(name == "causationid" for name, _ in event.headers)
+        names = {name for name, _ in event.headers}
+        is_emitted = "causationid" in names and "chosenid" not in names
         return cls(consumer, event.topic, source, event.id, event.type, event.key, is_emitted)
 
 

@@ -482,7 +482,7 @@ def _emitted_event(encoded: msgspec.Raw, cause: Delivery, service: Service[Any])
     """Stands in for the node, with a random ID and the headers that handlers read."""
     event = msgspec.json.decode(encoded, type=NewEvent)
     own = {name.lower() for name, _ in event.headers or ()}
-    if reserved := own & {"causationid", "source", "causationrounds"}:
+    if reserved := own & {"causationid", "source", "causationrounds", "chosenid"}:
         raise ValueError(f"the header {min(reserved)} is set by tidings")
     propagated = ("traceparent", "tracestate", "correlationid", *service._plan.propagate)
     inherited = {name.lower() for name in propagated} - own

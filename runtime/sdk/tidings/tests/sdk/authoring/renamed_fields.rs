@@ -1,5 +1,4 @@
-//! A renamed optional field stops the side that renamed it, on a node and in an instance, and no handler takes its
-//! default instead.
+//! A renamed optional field stops the side that renamed it, so that no handler takes its default.
 
 use std::marker::PhantomData;
 

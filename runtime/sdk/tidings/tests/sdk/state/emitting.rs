@@ -173,7 +173,7 @@ async fn a_reset_emits_only_for_the_events_of_a_new_handler() {
 
     // The new handler would catch up on a recent event by itself.
     tokio::time::advance(2.hours()).await;
-    tokio::time::sleep(1.secs()).await;
+    sleep(1.secs()).await;
     let node = TestNode::builder().service(|| ServingPlayer).start_on(node.stop().await).await;
     node.publish(ping("later")).await;
     node.wait_until_settled("player").await;

@@ -11,7 +11,7 @@ use tidings_types::layout::transfer::ReplayMark;
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 
 use crate::state::StateMachine;
-use crate::state::passed_over::table::{PassedOver, Record};
+use crate::state::passed_over::table::{PassedOver, TypeRecord};
 
 /// The events of one type that a catch-up covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -153,7 +153,7 @@ impl<'a> PassedOverQueries<'a> {
         self.state.groups.get(&group)?.filters.find_by_hash(topic, of.type_hash)
     }
 
-    fn as_missed(self, group: GroupId, of: TopicType, record: &Record) -> Option<MissedEvents> {
+    fn as_missed(self, group: GroupId, of: TopicType, record: &TypeRecord) -> Option<MissedEvents> {
         let first = self.state.retention().retained_start(of.topic)?.max(record.offsets.start);
         if !record.is_missed() || record.offsets.end <= first {
             return None;

@@ -36,7 +36,7 @@ pub(crate) struct PassedOver {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct GroupRecords {
-    types: BTreeMap<TopicType, Record>,
+    types: BTreeMap<TopicType, TypeRecord>,
     /// The cluster time of the last new filter or operator's seek.
     declared_ms: u64,
     n_rounds_left: u8,
@@ -52,7 +52,7 @@ struct Due {
 
 /// The passed-over events of one type.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct TypeRecord {
     /// From the first to the last of them.
     pub(super) offsets: Range<Offset>,
     pub(super) n_events: u64,
@@ -84,7 +84,7 @@ fn is_in_window(then_ms: u64, now_ms: u64) -> bool {
     now_ms.saturating_sub(then_ms) <= millis(CATCH_UP_WINDOW)
 }
 
-impl Record {
+impl TypeRecord {
     /// The offsets and the number of the events that were passed over in the hour before this cluster time.
     pub(super) fn recent(&self, now_ms: u64) -> (Range<Offset>, u64) {
         let recent = || self.minutes.iter().filter(move |minute| minute.is_recent(now_ms));
@@ -135,17 +135,17 @@ impl PassedOver {
         self.groups.is_empty()
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = (GroupId, TopicType, &Record)> {
+    pub(super) fn all(&self) -> impl Iterator<Item = (GroupId, TopicType, &TypeRecord)> {
         let groups = self.groups.keys();
         groups.flat_map(|&group| self.of(group).map(move |(of, record)| (group, of, record)))
     }
 
-    pub(super) fn of(&self, group: GroupId) -> impl Iterator<Item = (TopicType, &Record)> {
+    pub(super) fn of(&self, group: GroupId) -> impl Iterator<Item = (TopicType, &TypeRecord)> {
         let records = self.groups.get(&group).into_iter().flat_map(|records| &records.types);
         records.map(|(&of, record)| (of, record))
     }
 
-    pub(super) fn get(&self, group: GroupId, of: TopicType) -> Option<&Record> {
+    pub(super) fn get(&self, group: GroupId, of: TopicType) -> Option<&TypeRecord> {
         self.groups.get(&group)?.types.get(&of)
     }
 
@@ -224,7 +224,8 @@ impl PassedOver {
         if let Some(record) = self.record_mut(group, of)
             && record.is_ignored != is_ignored
         {
-            *record = Record { is_ignored, changed_ms: record.changed_ms, ..Record::default() };
+            *record =
+                TypeRecord { is_ignored, changed_ms: record.changed_ms, ..TypeRecord::default() };
         }
     }
 
@@ -308,7 +309,7 @@ impl PassedOver {
     }
 
     /// A record to change, after which the group's due types are found again.
-    fn record_mut(&mut self, group: GroupId, of: TopicType) -> Option<&mut Record> {
+    fn record_mut(&mut self, group: GroupId, of: TopicType) -> Option<&mut TypeRecord> {
         let records = self.groups.get_mut(&group)?;
         self.outdated.insert(group);
         Arc::make_mut(records).types.get_mut(&of)

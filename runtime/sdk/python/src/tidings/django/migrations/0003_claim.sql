@@ -10,7 +10,7 @@ end $$;
 -- Inserts an event's row into the inbox, unless the event has one. It waits for another transaction that has inserted
 -- the row, whereas a select would not see it. Events with another type or key may share an ID. The later ones get their
 -- own rows, whose source ends with their digest, so use row_source to find the row again. is_emitted says whether the
--- event has the header causationid.
+-- event has the header causationid, and no header chosenid.
 create or replace function tidings.claim(
     service text, event_topic text, event_source text, event_id text, event_type text, event_key text, is_emitted boolean,
     out is_new boolean, out row_source text
@@ -41,4 +41,119 @@ begin
         continue when not found;
         row_source := row_source || ' ' || own_digest;
     end loop;
+end $$;
+
+create or replace function tidings.emit(handler_call json) returns text
+language plpgsql set search_path = '' as $$
+declare
+    given jsonb := handler_call;
+    service text := given ->> 'service';
+    cause jsonb := given -> 'cause';
+    is_chained boolean := cause @? 'strict $.headers[*] ? (@[0] == "causationid")';
+    earlier_rounds text := jsonb_path_query_first(cause, 'strict $.headers[*] ? (@[0] == "causationrounds")', '{}', true) ->> 1;
+    propagated jsonb := '["traceparent", "tracestate", "correlationid"]'
+        || lower(coalesce(given ->> 'propagate', '[]') collate "C")::jsonb;
+    -- These describe the key's bytes in Kafka, so an event inherits them together with the key.
+    key_headers constant text[] := '{kafka-key, kafka-key-encoding}';
+    counts jsonb := '{}';
+    total_bytes bigint := 0;
+    event record;
+    kind text;
+    digest bytea;
+    looks_derived boolean;
+    header record;
+    names text[];
+    members text[];
+    header_bytes bigint;
+    inherits_key boolean;
+    step text;
+    own_step text;
+    other_steps text[];
+    rounds bigint;
+    due_ms numeric;
+begin
+    for event in select * from jsonb_to_recordset(given -> 'events')
+        as (id text, topic text, type text, key text, data text, data_base64 text, headers jsonb, delay_ms numeric)
+    loop
+        -- Other systems remember these IDs, so the derivation must never change. Counting by type keeps an ID stable
+        -- when a new version also emits another type. A UUIDv7 cause passes on its time; otherwise the ID is a UUIDv8.
+        kind := event.topic || ' ' || event.type;
+        counts := counts || jsonb_build_object(kind, coalesce((counts ->> kind)::int, 0) + 1);
+        looks_derived := event.id ~* '^[0-9a-f]{8}-?[0-9a-f]{4}-?[78][0-9a-f]{3}-?[0-9a-f]{4}-?[0-9a-f]{12}$';
+        if event.id is null then
+            digest := sha256(convert_to(left(array_to_json(array[
+                cause ->> 'consumer_group', cause ->> 'topic', cause ->> 'source', cause ->> 'id', event.topic, event.type
+            ])::text, -1) || ',' || (counts ->> kind) || ']', 'UTF8'));
+            if cause ->> 'id' ~* '^([0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}|[0-9a-f]{12}7[0-9a-f]{19})$' then
+                digest := overlay(digest placing substr(uuid_send((cause ->> 'id')::uuid), 1, 6) from 1);
+                digest := set_byte(digest, 6, (get_byte(digest, 6) & 15) | (7 << 4));
+            else
+                digest := set_byte(digest, 6, (get_byte(digest, 6) & 15) | (8 << 4));
+            end if;
+            digest := set_byte(digest, 8, (get_byte(digest, 8) & 63) | 128);
+            event.id := encode(substr(digest, 1, 16), 'hex')::uuid;
+        end if;
+
+        members := array['"causationid":' || (cause -> 'id')::text, '"source":' || to_json(service)];
+        -- Counts how often the chain has passed each step (a service and a type), which reveals a cycle. An event
+        -- with a delay repeats on purpose.
+        if is_chained and coalesce(event.delay_ms, 0) < 50 then
+            own_step := left(encode(sha256(convert_to(array_to_json(array[service, event.type])::text, 'UTF8')), 'hex'), 8);
+            other_steps := '{}';
+            rounds := null;
+            foreach step in array (string_to_array(btrim(coalesce(earlier_rounds, ''), '"'), ','))[1:32] loop
+                exit when step !~ '^[0-9a-f]{8}:[0-9]{1,9}$';
+                if starts_with(step, own_step) then
+                    rounds := coalesce(rounds, split_part(step, ':', 2)::bigint);
+                else
+                    other_steps := other_steps || step;
+                end if;
+            end loop;
+            step := own_step || ':' || (coalesce(rounds, 0) + 1);
+            members := members || ('"causationrounds":' || to_json(array_to_string(step || other_steps[1:31], ',')));
+        end if;
+
+        names := '{}';
+        inherits_key := event.key <> '' and event.key = cause ->> 'key';
+        for header in select pair ->> 0 as name, pair ->> 1 as value from jsonb_array_elements(event.headers) as pair loop
+            names := names || lower(header.name collate "C");
+            if names && '{causationid, source, causationrounds, chosenid}' then
+                return 'the header ' || header.name || ' is set by tidings';
+            end if;
+            inherits_key := inherits_key and header.name <> all (key_headers);
+            members := members || (to_json(header.name) || ':' || header.value);
+        end loop;
+        for header in select pair ->> 0 as name, pair ->> 1 as value from jsonb_array_elements(cause -> 'headers') as pair loop
+            if (propagated ? lower(header.name collate "C") or inherits_key and header.name = any (key_headers))
+                and lower(header.name collate "C") <> all (names)
+            then
+                names := names || lower(header.name collate "C");
+                members := members || (to_json(header.name) || ':' || header.value);
+            end if;
+        end loop;
+
+        -- Events with a derived ID are the same whatever their key, so a chosen ID must not pass for one.
+        if looks_derived then
+            members := members || '"chosenid":"true"'::text;
+        end if;
+
+        -- In the log, an escape takes one byte, and a header has 4 bytes of framing instead of JSON's 5.
+        header_bytes := octet_length(convert_to(
+            regexp_replace(array_to_string(members, ''), E'\\\\(u....|.)', '_', 'g'), 'UTF8')) - cardinality(members);
+        total_bytes := total_bytes + 28 + header_bytes + coalesce(octet_length(decode(event.data_base64, 'base64')), 0)
+            + octet_length(convert_to(concat(event.id, event.type, event.key, event.data), 'UTF8'));
+        due_ms := (given ->> 'now_ms')::numeric + event.delay_ms;
+        if header_bytes > 16384 then
+            return header_bytes || ' bytes of the headers exceed 16384 bytes';
+        elsif total_bytes > 1048576 then
+            return total_bytes || ' bytes of the events exceed 1048576 bytes';
+        elsif due_ms >= 253402300800000 then
+            return 'a delay of ' || event.delay_ms || ' ms ends after the year 9999';
+        end if;
+
+        insert into tidings.outbox (id, topic, type, key, data, binary_data, headers, deliver_at)
+        values (event.id, event.topic, event.type, event.key, event.data::json, decode(event.data_base64, 'base64'),
+            ('{' || array_to_string(members, ',') || '}')::json, to_timestamp(due_ms / 1000));
+    end loop;
+    return null;
 end $$;
