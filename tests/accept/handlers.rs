@@ -208,20 +208,20 @@ mod alone {
 
     #[test]
     #[ignore = "acceptance"]
-    fn events_of_an_unknown_version_do_not_block_the_events_behind_them() {
+    fn events_of_an_unknown_version_block_no_other_keys() {
         let node = node_with("payment");
         let orders = (0..1_000).map(|number| order(number, "none"));
         let of_version_2 = |mut order: Value| {
             order["type"] = "order.placed.v2".into();
+            order["key"] = format!("newer-{}", order["key"]).into();
             order
         };
         publish(&node, "orders", orders.clone().map(of_version_2));
         publish(&node, "orders", orders);
         let took = wait_until(secs(30), || handled(&node.folder).len() == 1_000);
         print_figure("handled ms", took.as_millis());
-        node.wait_until_settled();
-        let group = node.json("/v1/services/payment");
-        assert!(group["dead_letters"] == 1_000 && group["state"] == "running", "{group}");
+        becomes(secs(60), json!(1_000), || node.json("/v1/services/payment")["lag"].take());
+        assert_eq!(node.json("/v1/services/payment")["dead_letters"], 0);
     }
 }
 

@@ -237,6 +237,8 @@ async def test_only_the_guilty_events_of_a_batch_fail(tidings_node: StartNode) -
 
 async def test_a_typed_handler_comes_before_a_catch_all(tidings_node: StartNode) -> None:
     limit = tidings.Limit(concurrency=1)
+    with pytest.raises(tidings.PlanError, match="is not a name"):
+        Service("audit", ignore=[int])  # type: ignore[list-item]
     service = Service("audit", limit=limit, limit_per_key_prefix=(":", limit), ignore=["old.v1"])
     seen: set[object] = set()
 

@@ -67,8 +67,8 @@
 //! - A panic is a failed attempt, and the worker restarts with a new service value.
 //! - Events are delivered *at least* once. Use [`cx.event_id`](metadata::Metadata::event_id) as the idempotency key for
 //!   side effects: it is the same on every attempt.
-//! - An event that cannot be decoded, or has an unknown version of a known type, becomes a dead
-//!   letter. Events of types that no version of the service handles are ignored. During a deploy,
+//! - An event that cannot be decoded becomes a dead letter, or pauses a stateful key. An unknown version of a known
+//!   type is retried. Events of types that no version of the service handles are ignored. During a deploy,
 //!   an event goes only to a process that handles or [ignores](plan::Plan::ignore) its type.
 //! - An event waits only for earlier events of its own key, for a free worker, or for a
 //!   [`Limit`](limit::Limit) that you set.

@@ -301,7 +301,7 @@ impl WorkerContext {
     ) -> DeliveryResult {
         let event_type = delivery.event.kind();
         let message = format!("version {event_type} is unknown; {known} is handled");
-        let result = events.mismatched(delivery, DeadReason::Undecodable, message);
+        let result = events.unknown_version(delivery, message);
         self.log(delivery, &result, None);
         result
     }

@@ -2,6 +2,7 @@
 
 import type { AsyncLocalStorage } from "node:async_hooks";
 import { builtin } from "#platform";
+import { isAborted, wasAbortSeen } from "./seen-abort.js";
 
 /** It is set on first use, because a program that only publishes may have no such module. */
 let inStep: AsyncLocalStorage<ActiveStep> | undefined;
@@ -18,8 +19,8 @@ export class ActiveStep {
   startedMs: number | undefined;
   /** Set if this step or an enclosing one has a timeout. */
   signal: AbortSignal | undefined;
-  /** Whether its call has read `cx.signal`. */
-  hasTakenSignal = false;
+  /** What its call got from `cx.signal`. */
+  takenSignal: AbortSignal | undefined;
   /** Its call broke a rule or saw a failed read, so its result must not be recorded. */
   isTainted = false;
   isAwaited = false;
@@ -55,12 +56,12 @@ export class ActiveStep {
 
   /** Whether nobody will use its call's result. */
   get isFutile(): boolean {
-    return this.isTainted || this.#phase === "stuck" || this.signal?.aborted === true;
+    return this.isTainted || this.#phase === "stuck" || isAborted(this.signal);
   }
 
-  /** Whether its call may return at an abort, with its work half done. It may use an enclosing call's signal. */
-  get mayHeedSignal(): boolean {
-    return this.hasTakenSignal || (this.parent?.mayHeedSignal ?? false);
+  /** Whether its call may have returned at an abort, with its work half done. It may use an enclosing call's signal. */
+  get hasSeenAbort(): boolean {
+    return wasAbortSeen(this.takenSignal) || (this.parent?.hasSeenAbort ?? false);
   }
 
   /** Whether its promise went directly to `Promise.race`. Only the call stack tells that from `Promise.all`. */

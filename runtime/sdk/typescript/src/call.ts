@@ -333,7 +333,7 @@ export class Call implements CallView {
     if (this.#timeout) {
       // The abort may have caused any error, and a handler that knows of it may return with its work half done.
       const mayBeCutShort = this.#deliveries.some(
-        (cx) => cx.hasTakenSignal || cx.usedSteps?.isHandlerStuck || cx.forcedFailure,
+        (cx) => cx.hasSeenAbort || cx.usedSteps?.isHandlerStuck || cx.forcedFailure,
       );
       if (thrown || mayBeCutShort || this.#inner?.size) return this.timeOut();
       const text = "the handler has finished after its timeout; raise the timeout";

@@ -26,7 +26,7 @@ export interface ServiceCx<Resources = {}> {
    * it inside a step's call, it is also aborted at that step's `timeout`.
    * JavaScript cannot stop a function, so pass it to `fetch` and to queries.
    *
-   * Code that has read it may have stopped early, so its result does not count after a timeout. Other code's does.
+   * A return after a timeout counts as a success, unless `aborted` was read as true. To give up in any other way, throw.
    */
   readonly signal: AbortSignal;
   readonly log: Log;

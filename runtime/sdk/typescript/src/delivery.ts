@@ -27,6 +27,7 @@ import {
 import { CallReader, type ReadHost } from "./reader.js";
 import type { Row } from "./row.js";
 import type { Schema } from "./schema.js";
+import { wasAbortSeen, watched } from "./seen-abort.js";
 import type { Suspension } from "./step-policy.js";
 import { type AnyStepOptions, type StepHost, type SteppingCall, Steps } from "./steps.js";
 import {
@@ -87,7 +88,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   /** The state, for the library's own use. Handler code goes through `state`. */
   rawState: unknown;
   isStateShared = false;
-  hasTakenSignal = false;
+  takenSignal: AbortSignal | undefined;
   failure: { error: unknown } | undefined;
   /** Set if the handler gets the state of its key. */
   row: Row | undefined;
@@ -128,8 +129,12 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   }
   get signal() {
     const step = this.#steps?.enclosing;
-    (step ?? this).hasTakenSignal = true;
-    return step?.signal ?? this.#call.signal;
+    const signal = watched(step?.signal ?? this.#call.signal);
+    (step ?? this).takenSignal = signal;
+    return signal;
+  }
+  get hasSeenAbort(): boolean {
+    return wasAbortSeen(this.takenSignal);
   }
   get state() {
     this.#noteStateUse();

@@ -32,7 +32,7 @@ export type Priority = "low" | "normal" | "high";
 
 /** How a handler's events are processed. A service's policy provides the defaults for its handlers. */
 export interface Policy {
-  /** After this long, `cx.signal` is aborted. Only a handler that never reads it can still succeed. Default: 30 s. */
+  /** After this long, `cx.signal` is aborted. A handler that finishes regardless still succeeds. Default: 30 s. */
   timeout?: Duration;
   retry?: Retry;
   /** How long `RetryIn` may keep an event waiting, from its first failure. Default: 24 hours. */

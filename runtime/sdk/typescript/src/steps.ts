@@ -20,6 +20,7 @@ import { compareUtf8 } from "./key.js";
 import type { Log } from "./log.js";
 import type { LeasedEvent, NewStep, OpenedSteps, StepHistory, StoredStep } from "./protocol.js";
 import type { Schema } from "./schema.js";
+import { isAborted } from "./seen-abort.js";
 import { Snapshot } from "./snapshot.js";
 import {
   type StepPolicy,
@@ -95,8 +96,8 @@ interface SteppingCx {
   readonly rawState: unknown;
   /** Whether handler code outside the steps may hold a reference to the state. */
   readonly isStateShared: boolean;
-  /** Whether handler code outside the steps has read `cx.signal`. */
-  readonly hasTakenSignal: boolean;
+  /** Whether the signal that handler code outside the steps has taken was found aborted. */
+  readonly hasSeenAbort: boolean;
 }
 
 export interface AnyStepOptions extends StepOptions {
@@ -496,21 +497,10 @@ export class Steps {
     const message = `the step "${step.name}" exceeded its timeout of ${policy.timeoutMs} ms`;
     const error = new DOMException(message, "TimeoutError");
     timeout.abort(error);
-    if (!step.mayHeedSignal) {
-      const late = await ending;
-      if (late.kind === "returned" && !step.mayHeedSignal)
-        return this.#conclude(task, history, late);
-    }
-    try {
-      return await this.#conclude(
-        task,
-        { ...history, outcome_unknown: true },
-        { kind: "threw", error },
-      );
-    } finally {
-      // Neither a retry nor a compensation may overlap the call.
-      await ending;
-    }
+    // Neither a retry nor a compensation may overlap the call.
+    const late = await ending;
+    if (late.kind === "returned" && !step.hasSeenAbort) return this.#conclude(task, history, late);
+    return this.#conclude(task, { ...history, outcome_unknown: true }, { kind: "threw", error });
   }
 
   /** Runs the call, and checks that it leaves the state unchanged. */
@@ -536,7 +526,7 @@ export class Steps {
   /** Records how a call ended. Returns the step's finished record, or suspends the attempt. */
   async #conclude(task: Task, history: StepHistory, ending: CallEnding): Promise<StoredStep> {
     const { step, schema } = task;
-    const isComplete = ending.kind === "returned" && !step.mayHeedSignal && !this.cx.hasTakenSignal;
+    const isComplete = ending.kind === "returned" && !step.hasSeenAbort && !this.cx.hasSeenAbort;
     if (this.call.cancellation && !(this.call.isOverdue && isComplete)) throw ABANDON;
     if (ending.kind === "stuck" || step.isTainted) {
       // The call is not at fault, but the next attempt would mistake a `running` record for a crash.
@@ -547,13 +537,13 @@ export class Steps {
       }
       throw ABANDON;
     }
-    if (ending.kind === "returned" && !(step.parent?.signal?.aborted && step.mayHeedSignal)) {
+    if (ending.kind === "returned" && !(isAborted(step.parent?.signal) && step.hasSeenAbort)) {
       const text = this.#orRefuse(unrecordable(step.name), () =>
         encodeResult(ending.value, schema),
       );
       return this.#record(task, history.calls > 1 ? history : {}, text);
     }
-    if (ending.kind === "returned" || step.parent?.signal?.aborted) throw ABANDON;
+    if (ending.kind === "returned" || isAborted(step.parent?.signal)) throw ABANDON;
     return this.#recordFailure(task, history, ending.error);
   }
 

@@ -262,6 +262,27 @@ suite("faults", () => {
     assert.deepEqual(await node.settled(), ["ack", "timeout", "release"]);
   });
 
+  test("a late success counts after a fetch with the signal, but not after a check of it", async (t) => {
+    const [node, slow] = [await ScriptedNode.listen(t), Promise.withResolvers<void>()];
+    const fetched = Promise.withResolvers<void>();
+    const counter = service("counter", { timeout: 500 }).on(
+      Add.withoutReply(),
+      async ({ by }, { signal }) => {
+        await (await fetch("data:,", { signal })).text();
+        fetched.resolve();
+        await slow.promise;
+        if (by === 0 && signal.aborted) return;
+      },
+    );
+    await fetch("data:,"); // The first call loads its implementation, which can outlast the timeout.
+    node.grant(add("a", 1), add("b", 0, { run: 1 }));
+    node.start(counter);
+    await fetched.promise;
+    await until(() => new Set(node.overdue).size === 2);
+    slow.resolve();
+    assert.deepEqual(await node.settled(), ["ack", "timeout"]);
+  });
+
   test("a key waits for a handler that ignores its signal", async (t) => {
     const [node, slow] = [await ScriptedNode.listen(t), Promise.withResolvers<number>()];
     node.start(service("counter", { timeout: 1 }).on(Add, ({ by }) => by || slow.promise));

@@ -292,7 +292,7 @@ suite("starts and signals", () => {
     const first = await start(nap, "first");
     const { key, id } = first;
     await startAt(key, "repeated", id);
-    await assert.rejects(startAt("another key", "", id), /unique per topic/);
+    await assert.rejects(startAt("another key", "", id), { name: "IdInUse" });
     const [second, third] = [await startAt(key, "second"), await startAt(key, "third")];
     await node.advance("30m");
     const joined = node.ask(flows, Start, { key, text: "ignored" }, { id });

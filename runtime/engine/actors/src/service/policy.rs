@@ -98,7 +98,7 @@ impl HandlerPolicy {
 
 /// Whether an event may block its key for long by default. In a broadcast service it can hold up the other services of
 /// its process, and in a topic at a broker its whole partition. There, only a job that is half done is worth that.
-fn may_block(delivery: &Delivery, is_broadcast: bool) -> bool {
+pub(crate) fn may_block(delivery: &Delivery, is_broadcast: bool) -> bool {
     let blocks_others = is_broadcast || delivery.event.origin().is_some();
     !blocks_others || delivery.has_steps()
 }

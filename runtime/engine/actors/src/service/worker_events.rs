@@ -26,7 +26,7 @@ use crate::messages::report_sender::ReportSender;
 use crate::process::ProcessHandle;
 use crate::publish::RawPublisher;
 use crate::service::event_source::EventSource;
-use crate::service::policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
+use crate::service::policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup, may_block};
 use crate::service::row_edits::{apply_checkpoint, row_of};
 use crate::status::decode_failures::DecodeFailures;
 use crate::status::timeout_streaks::TimeoutStreaks;
@@ -436,8 +436,18 @@ impl WorkerEvents {
         self.mismatched(delivery, DeadReason::Undecodable, message)
     }
 
-    /// Result of an event that no handler can take, for example because its type has a handler only for another version
-    /// or topic: a dead letter or a paused key, as the policy says.
+    /// Result of an event whose type has a handler only for another version. Its publisher was probably deployed first,
+    /// so it is retried until its handler follows.
+    pub fn unknown_version(&self, delivery: &Delivery, message: String) -> DeliveryResult {
+        if may_block(delivery, self.parts.is_broadcast) {
+            self.parts.failure_result(delivery, FailureClass::Error, message)
+        } else {
+            self.mismatched(delivery, DeadReason::Undecodable, message)
+        }
+    }
+
+    /// Result of an event that no handler can take, for example because its type has a handler only for another topic:
+    /// a dead letter or a paused key, as the policy says.
     pub fn mismatched(
         &self,
         delivery: &Delivery,

@@ -11,6 +11,7 @@ use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::ask::is_answers_type;
 use tidings_types::derived_id::timer_token;
 use tidings_types::layout::acks::FailureClass;
+use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::emitted_dead_letter::is_emitted_dead_letter;
 use tidings_types::layout::records::emitted_bytes;
 use tidings_types::layout::row::Row;
@@ -64,9 +65,11 @@ impl Rules<'_> {
             }
         }
         if let Err(DeliveryResult::DeadLetter { reason, message, .. }) = handler {
-            return Err(Ending::new(
-                self.policy_of(delivery).mismatched(delivery, reason, message),
-            ));
+            let policy = self.policy_of(delivery);
+            return Err(Ending::new(match reason {
+                DeadReason::Undecodable => policy.unknown_version(delivery, message),
+                _ => policy.mismatched(delivery, reason, message),
+            }));
         }
         handler.and_then(|_| self.check_state(delivery, row)).map_err(Ending::new)?;
         Ok(topic)

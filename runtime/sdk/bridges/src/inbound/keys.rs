@@ -28,8 +28,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[error(
     "stopped at {position}, whose subject, routing key or Kafka key is not the key field of {kind}: the stateful \
      service {service} would mix the state of different keys. Set the bridge's `key_from` to the field, as in \
-     key_from = [\"/customer\"], or to [\"key\"] if the message's own key is right, and restart the node. The messages \
-     wait at the broker",
+     key_from = [\"/customer\"], or to [\"key\"] if the message's own key is right, and restart the node with it. For a \
+     local cluster, run `tidings down` and `tidings up --config FILE`. The messages wait at the broker",
     position = .received.position,
     kind = .received.fields.kind,
 )]

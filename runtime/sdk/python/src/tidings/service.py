@@ -555,7 +555,11 @@ def _parser_of(model: Any) -> Callable[[bytes], object]:
 
 
 def _names(names: Iterable[str]) -> list[str]:
-    return [names] if isinstance(names, str) else list(names)
+    found = [names] if isinstance(names, str) else list(names)
+    for name in found:
+        if not isinstance(name, str):
+            raise PlanError(f'{name!r} is not a name; write a string, such as "order.placed.v1"')
+    return found
 
 
 def _check_database(name: str, database: object, has_state: bool, is_broadcast: bool) -> None:

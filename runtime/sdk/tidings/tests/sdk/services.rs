@@ -221,32 +221,25 @@ async fn panics_and_hangs_cost_one_attempt() {
     assert!(node.dead_letters().await.is_empty());
 }
 
-/// Events of an unknown version and undecodable events must become dead letters. Events of unknown
-/// types must be ignored. None of them may reach the handler.
+/// Undecodable events must become dead letters, and those of an unknown version only after their retries. Events of
+/// unknown types must be ignored. None of them may reach the handler.
 #[tokio::test(start_paused = true)]
-async fn unknown_versions_are_dead_lettered_and_unknown_types_are_ignored() {
+async fn unknown_versions_wait_and_unknown_types_are_ignored() {
     let (node, seen_by) = obedient().await;
     node.publish(AskedNewly { who: "ann".to_owned() }).await;
     node.publish(Forgotten).await;
     node.publish(Garbled(7)).await;
     node.publish(ask("ann", "next")).await;
-    node.wait_until_settled("obedient").await;
+    node.publish(ask("bob", "other")).await;
+    node.advance(5.mins()).await;
 
-    assert_eq!(seen(&seen_by), ["ann next 1"]);
-    let dead_letters = node.dead_letters().await;
-    let reasons: Vec<_> = dead_letters
-        .iter()
-        .map(|dead_letter| (&dead_letter.reason, dead_letter.event.kind.as_str()))
-        .collect();
-    assert_eq!(
-        reasons,
-        [
-            (&DeadLetterReason::Undecodable, "job.asked.v2"),
-            (&DeadLetterReason::Undecodable, "job.asked.v1")
-        ]
-    );
-    assert_eq!(dead_letters[0].message, "version job.asked.v2 is unknown; job.asked.v1 is handled");
-    assert_eq!(dead_letters[1].event.data.as_ref().unwrap().get(), "7");
+    assert_eq!(seen(&seen_by), ["bob other 1"]);
+    let [garbled] = &node.dead_letters().await[..] else { panic!("expected one dead letter") };
+    assert_eq!(garbled.reason, DeadLetterReason::Undecodable);
+    assert_eq!(garbled.event.data.as_ref().unwrap().get(), "7");
+    let group = tidings_types::name::GroupName::new("obedient").unwrap();
+    let (retrying, _) = node.admin().groups().retrying(&group, 10).await.unwrap();
+    assert_eq!(retrying[0].message, "version job.asked.v2 is unknown; job.asked.v1 is handled");
 }
 
 /// Handles batches, in which single events can fail.

@@ -59,7 +59,7 @@ fn describe(forgotten: &ForgetInfo) -> String {
         "{group} {forgets} {kind} in {topics}\nwaiting for this type: {} in {}, of {} in all\nevents of this \
          type, including future ones, {will} be acknowledged unhandled; other events {will} be delivered\n\
          unfinished jobs of this type {will} lose their steps, and requests {will} get no reply\n\
-         if the service handles the type in another version or topic, they {will} become dead letters or pause stateful keys instead",
+         if the service handles the type in another version or topic, they {will} fail instead, unless it lists the type under `ignore`",
         count_noun(*waiting_events, "event"),
         count_noun(*waiting_keys, "key"),
         count_noun(*lag, "unsettled event"),

@@ -106,6 +106,18 @@ async fn after_a_rollback_forgetting_the_type_releases_its_keys() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_version_that_arrives_before_its_handler_keeps_its_place() {
+    let calls = Calls::default();
+    let node = calls.service::<Plain>().start().await;
+    publish::<JobV2>(&node, one_key("key", 1, 0)).await;
+    publish::<Job>(&node, one_key("key", 2, 0).skip(1)).await;
+    sleep(4.mins()).await;
+    let node = calls.service::<New>().start_on(node.stop().await).await;
+    node.wait_until_settled(GROUP).await;
+    assert_eq!(calls.state().done, [("key".to_owned(), 0), ("key".to_owned(), 1)]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_ignored_version_is_no_dead_letter() {
     version!(OnlyV2, |plan| plan.on(Jobs::one::<JobV2>).ignore(Job::TYPE));
     let calls = Calls::default();

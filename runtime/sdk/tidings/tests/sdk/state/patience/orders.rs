@@ -199,7 +199,7 @@ async fn a_payment_that_cannot_be_decoded_pauses_its_key() {
     node.publish(Garbled { id: 7 }).await;
     node.publish(NewPaid { id: 8 }).await;
     node.advance(11.mins()).await;
-    assert_eq!(n_paused(&node).await, 2);
+    assert_eq!(n_paused(&node).await, 1, "the newer version is still retried");
     assert_eq!([status(&node, 7).await, status(&node, 8).await], [Status::Unpaid, Status::Unpaid]);
 }
 
