@@ -62,14 +62,16 @@ pub struct MovePlan {
 pub async fn plan(link: &CellLink, to: u16, choice: Choice) -> Result<MovePlan, MoveError> {
     let from = link.cell.number;
     link.host.catch_up().await?;
-    let Chosen { partitions, offer } =
-        link.read(move |state| choose(state, from, to, choice)).await??;
+    let (chosen, local_topics) = link
+        .read(move |state| (choose(state, from, to, choice), state.moves().topics_of_local_state()))
+        .await?;
+    let Chosen { partitions, offer } = chosen?;
     let mut plan =
         MovePlan { from, to, partitions, load: MoveLoad::default(), was_running: offer.is_none() };
     if let Some(offer) = offer {
         let selection =
             Selection { cell: link.cell, epochs: &offer.epochs, catalog: &offer.catalog };
-        survey::check_no_state_stays_behind(link, &offer.catalog).await?;
+        survey::check_no_state_stays_behind(link, &offer.catalog, local_topics).await?;
         plan.load = survey::measure(link, selection).await?;
         let checked = offer.clone();
         let load = plan.load.clone();

@@ -159,9 +159,9 @@ def test_the_code_of_the_start_page_works_in_a_new_project(server: Server, tmp_p
             assert Path(name).read_text().replace("my-service", "shop") == code, name
         Path(name).write_text(code)
     database = {"DATABASE_HOST": "127.0.0.1", "DATABASE_PORT": server.port}
-    run("manage.py", "makemigrations", "--check", **database)
-    url = run("manage.py", "outboxurl", **database)
+    run("manage.py", "makemigrations", "--check", code=0, **database)
+    url = run("manage.py", "outboxurl", code=0, **database)
     assert url == f"postgresql://app@127.0.0.1:{server.port}/app\n"
-    output = run("manage.py", "test", "--settings", "config.settings", **database)
+    output = run("manage.py", "test", "--settings", "config.settings", code=0, **database)
     assert "Ran 3 tests" in output
-    assert "3 passed" in run("-m", "pytest", "--ds", "config.settings", **database)
+    assert "3 passed" in run("-m", "pytest", "--ds", "config.settings", code=0, **database)

@@ -1,5 +1,7 @@
 //! Measures what would move with some partitions. Large tables and topics are sampled.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use tidings_types::cell::moves::{
@@ -11,6 +13,8 @@ use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::headers::{CAUSE, SOURCE};
 use tidings_types::layout::records::{Event, only_event};
 use tidings_types::layout::transfer::{BATCH_BYTES, Selection};
+use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::Offset;
 use tidings_types::ownership::Role;
 use tidings_types::store::{KeyRange, Table};
 
@@ -85,12 +89,14 @@ pub(super) async fn measure(
 pub(super) async fn check_no_state_stays_behind(
     link: &CellLink,
     catalog: &Catalog,
+    local_topics: BTreeMap<TopicId, (TopicName, GroupName)>,
 ) -> Result<(), MoveError> {
     let is_moving =
         |service: &str| catalog.groups.values().any(|group| group.name.as_str() == service);
-    for (id, (topic, service)) in link.read(|state| state.moves().topics_of_local_state()).await? {
+    for (id, (topic, service)) in local_topics {
+        let Some(view) = link.read(move |state| state.topic(id)).await? else { continue };
         let mut has_moving_emitter = false;
-        sample_events(link, id, |event, _| {
+        sample_events(link, id, view.start..view.end, |event, _| {
             has_moving_emitter |=
                 event.header(CAUSE).is_some() && event.header(SOURCE).is_some_and(is_moving);
         })
@@ -170,7 +176,7 @@ async fn measure_events(
         return Ok(Measured { value: load, is_estimate: false });
     };
     let ownership = Arc::clone(&link.layout.borrow().ownership);
-    let sample = sample_events(link, topic, |event, place| {
+    let sample = sample_events(link, topic, view.start..view.end, |event, place| {
         if selection.has_key(partition_key(event.key(), event.id()))
             && ownership.handles(event, place)
         {
@@ -191,25 +197,23 @@ async fn measure_events(
 async fn sample_events(
     link: &CellLink,
     topic: TopicId,
+    offsets: Range<Offset>,
     mut visit: impl FnMut(&Event, LogPlace),
 ) -> Result<Sample, HostError> {
-    let Some(view) = link.read(move |state| state.topic(topic)).await? else {
-        return Ok(Sample { n_seen: 0, n_all: 0 });
-    };
-    let mut sample = Sample { n_seen: 0, n_all: view.end.since(view.start) };
-    let mut next = view.start;
+    let mut sample = Sample { n_seen: 0, n_all: offsets.end.since(offsets.start) };
+    let mut next = offsets.start;
     for number in 0..READS_MAX {
-        let from = next.max(view.start.plus(sample.n_all / READS_MAX * number));
-        if from >= view.end {
+        let from = next.max(offsets.start.plus(sample.n_all / READS_MAX * number));
+        if from >= offsets.end {
             break;
         }
         let blocks = match link.host.read_events(topic, from, BATCH_BYTES).await {
             Err(HostError::Trimmed) => continue,
             blocks => blocks?,
         };
-        for block in blocks.iter().filter(|it| it.offsets().start < view.end) {
+        for block in blocks.iter().filter(|it| it.offsets().start < offsets.end) {
             let place = LogPlace { index: block.index, at: block.at };
-            next = block.offsets().end.min(view.end);
+            next = block.offsets().end.min(offsets.end);
             for (_, event) in block.events().filter(|(offset, _)| *offset >= from) {
                 visit(&event, place);
             }
