@@ -73,7 +73,7 @@ where
 
 #[track_caller]
 fn assert_is_rejected<T: std::fmt::Debug>(result: Result<T, PublishError>) {
-    let error = result.unwrap_err();
+    let error = result.expect_err("the renamed field is rejected");
     assert!(matches!(error, PublishError::RenamedField { .. }), "{error}");
     assert!(error.to_string().contains("billing reads #/data/discount"), "{error}");
 }
@@ -97,7 +97,8 @@ async fn a_publisher_on_a_node_fails_until_the_handler_knows_both_names() {
 
 async fn start(cluster: &TestCluster, name: &str, services: TestNodeBuilder) -> TestInstance {
     let credential = cluster.create_credential(name, &["billing=orders"], &["orders"]).await;
-    let instance = cluster.start_instance(&credential, services).await.unwrap();
+    let instance =
+        cluster.start_instance(&credential, services).await.expect("the instance starts");
     sleep(5.secs()).await;
     instance
 }

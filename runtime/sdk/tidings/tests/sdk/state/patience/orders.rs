@@ -247,8 +247,7 @@ async fn one_command_repairs_keys_that_failed_for_25_hours<const HAS_LONG_BACKOF
         node.advance(5.mins()).await;
     }
     let n_paused = n_paused(&node).await;
-    println!("{n_paused} of {N_KEYS} keys are paused, after {} attempts", node.attempts());
-    assert!(n_paused > 0);
+    assert!(n_paused > 0, "no key is paused after {} attempts", node.attempts());
     outage.end();
     assert!(u64::from(retry_all(&node).await) >= n_paused);
     for id in 0..N_KEYS {
