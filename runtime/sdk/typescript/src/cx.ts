@@ -26,7 +26,7 @@ export interface ServiceCx<Resources = {}> {
    * it inside a step's call, it is also aborted at that step's `timeout`.
    * JavaScript cannot stop a function, so pass it to `fetch` and to queries.
    *
-   * A return after a timeout counts as a success, unless `aborted` was read as true. To give up in any other way, throw.
+   * A return after a timeout counts as a success, unless your code listened for the abort or saw `aborted` as true.
    */
   readonly signal: AbortSignal;
   readonly log: Log;

@@ -497,10 +497,21 @@ export class Steps {
     const message = `the step "${step.name}" exceeded its timeout of ${policy.timeoutMs} ms`;
     const error = new DOMException(message, "TimeoutError");
     timeout.abort(error);
-    // Neither a retry nor a compensation may overlap the call.
-    const late = await ending;
-    if (late.kind === "returned" && !step.hasSeenAbort) return this.#conclude(task, history, late);
-    return this.#conclude(task, { ...history, outcome_unknown: true }, { kind: "threw", error });
+    if (!step.hasSeenAbort) {
+      const late = await ending;
+      if (late.kind === "returned" && !step.hasSeenAbort)
+        return this.#conclude(task, history, late);
+    }
+    try {
+      return await this.#conclude(
+        task,
+        { ...history, outcome_unknown: true },
+        { kind: "threw", error },
+      );
+    } finally {
+      // Neither a retry nor a compensation may overlap the call.
+      await ending;
+    }
   }
 
   /** Runs the call, and checks that it leaves the state unchanged. */
