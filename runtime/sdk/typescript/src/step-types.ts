@@ -101,7 +101,7 @@ export interface StepOptions {
   backoff?: { first?: Duration; last?: Duration };
   /**
    * Fails a call that takes longer, with an unknown outcome. Read `cx.signal` inside the call and pass it on. A call
-   * that does not read it runs to its end, and its result counts.
+   * that finishes regardless keeps its result, unless it listened for the abort or saw `aborted` as true.
    */
   timeout?: Duration;
 }

@@ -83,7 +83,7 @@ export interface SteppingCall {
   readonly hasReturned: boolean;
   /** Set once the handler has been told to end. */
   readonly cancellation: Error | undefined;
-  /** Whether only its timeout has told it so, so that finished work still counts. */
+  /** Whether the handler has only timed out, so that finished work still counts. */
   readonly isOverdue?: boolean;
   /** Stops waiting for the handler, which awaits a promise that never settles. No step is running. */
   abandon(error: unknown): void;
@@ -96,7 +96,7 @@ interface SteppingCx {
   readonly rawState: unknown;
   /** Whether handler code outside the steps may hold a reference to the state. */
   readonly isStateShared: boolean;
-  /** Whether the signal that handler code outside the steps has taken was found aborted. */
+  /** Whether handler code outside the steps has noticed that its signal was aborted. */
   readonly hasSeenAbort: boolean;
 }
 
