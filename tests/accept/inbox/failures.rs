@@ -63,7 +63,7 @@ fn run_failing_handlers(postgres: &Postgres, url: String) {
     a_commit_after_an_error_reports_success(&it.sql);
     failures_leave_no_trace_and_no_open_transaction(&it);
     conflicts_are_repeated_without_an_attempt(&it);
-    a_commit_after_the_last_timeout_gets_no_reaction(&it);
+    a_commit_after_the_last_timeout_counts(&it);
 }
 
 /// This is why the result of a commit proves nothing.
@@ -130,8 +130,9 @@ fn conflicts_are_repeated_without_an_attempt(it: &Ledger) {
     assert_eq!((it.traces("stepped"), n_calls), ([1, 1], 1));
 }
 
-/// Otherwise both the change and its compensation would take effect. A slow machine may time out before the commit.
-fn a_commit_after_the_last_timeout_gets_no_reaction(it: &Ledger) {
+/// Committed work must be neither compensated nor dead-lettered. A slow machine may time out before the commit.
+fn a_commit_after_the_last_timeout_counts(it: &Ledger) {
+    let n_dead_before = it.dead_letters().len();
     it.sql.run(HOLD_COMMITS);
     it.publish("entries", &with(entry("slow"), "type", "hurried.v1"));
     wait_until(PATIENCE, || {
@@ -142,7 +143,9 @@ fn a_commit_after_the_last_timeout_gets_no_reaction(it: &Ledger) {
     it.node.wait_until_settled();
     // This waits for all commits.
     it.sql.run("select pg_advisory_lock(1)");
-    assert!(it.n_effects("ledger", "slow") + it.n_effects("reaction", "slow") <= 1);
+    let n_effects = it.n_effects("ledger", "slow");
+    assert!(n_effects + it.n_effects("reaction", "slow") <= 1);
+    assert_eq!(it.dead_letters().len() - n_dead_before, usize::from(n_effects == 0));
 }
 
 /// One event opens no circuit breaker, and its handler calls every SQL error fatal. The role has only the documented

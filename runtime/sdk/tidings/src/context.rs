@@ -17,6 +17,7 @@ use tidings_types::name::{GroupName, service_of};
 
 use crate::active_steps::StopSignal;
 use crate::actor::ChildActor;
+use crate::projection_check::ProjectionCheck;
 use crate::publish::Publisher;
 use crate::step_probe::StepProbe;
 
@@ -43,6 +44,8 @@ pub struct ServiceContext {
     /// Whether the plan lets callers cancel some of its events.
     pub(crate) has_cancellable_handler: bool,
     pub(crate) stop_signal: Arc<StopSignal>,
+    /// Set if the plan is valid only for a service with a projection.
+    pub(crate) projection_check: Option<Arc<ProjectionCheck>>,
 }
 
 /// The means by which tests observe handlers.
@@ -71,6 +74,7 @@ impl ServiceContext {
             answer_handlers: Arc::default(),
             has_cancellable_handler: false,
             stop_signal: Arc::default(),
+            projection_check: None,
         }
     }
 

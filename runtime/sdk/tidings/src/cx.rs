@@ -140,7 +140,7 @@ impl Cx {
     /// Runs blocking code on tokio's blocking pool, and returns its result.
     ///
     /// Prefer it to `spawn_blocking`. A thread cannot be cancelled, so a timeout that expires during `call` starts over
-    /// when it returns, and the handler can still succeed. Only an inbox transaction's timeout is never extended.
+    /// when it returns, and the handler can still succeed. In an inbox transaction, the timeout rolls back instead.
     ///
     /// If the handler is cancelled or drops this future, the event stays open until `call` returns. Neither its retry
     /// nor its key's next event overlaps the call. The key continues anyway ten minutes after the timeout or

@@ -92,6 +92,13 @@ impl ErasedPlan {
         }
     }
 
+    /// Whether this is a broadcast that does not say what a restart does. Only a projection may leave that out.
+    pub(crate) const fn needs_projection(&self) -> bool {
+        self.is_broadcast
+            && !self.resumes_on_start
+            && !matches!(self.start, Some(GroupStart::Replay | GroupStart::Now))
+    }
+
     pub(crate) fn is_stateful(&self) -> bool {
         !self.workflows.is_empty() || self.handlers.iter().any(PlannedHandler::is_stateful)
     }

@@ -148,6 +148,8 @@ pub mod metadata;
 
 mod step_probe;
 
+mod projection_check;
+
 pub mod actor;
 
 pub mod context;

@@ -510,7 +510,8 @@ impl<S: 'static> Plan<S> {
     /// A process with a data directory resumes after the last handled event, which suits a `Projection` and a service
     /// that starts [`from_now`](Self::from_now). Any other service must choose between
     /// [`replay_on_start`](Self::replay_on_start) and [`resume_on_start`](Self::resume_on_start), or such a process
-    /// fails with [`PlanError::ReplayOrResume`](crate::service::PlanError::ReplayOrResume).
+    /// fails with [`PlanError::ReplayOrResume`](crate::service::PlanError::ReplayOrResume). A batch handler that could
+    /// write to a projection, but does not, is found at its first batch. Its events then wait, with that error.
     ///
     /// The other services in a process receive no events until its broadcast services have caught up.
     #[must_use]

@@ -76,6 +76,7 @@ use tokio::task::spawn_blocking;
 
 use crate::batch::{Batch, Item};
 use crate::failure::Handled;
+use crate::projection_check::IN_CONSTRUCTOR;
 
 /// Ids of the newest applied events.
 const SEEN: TableDefinition<'_, &str, ()> = TableDefinition::new("seen");
@@ -176,6 +177,13 @@ impl Projection {
     /// [`Error::Corrupted`] if the file fails its check, [`Error::OtherVersion`] if its format or its
     /// tables differ, and [`Error::Storage`] after an I/O error.
     pub fn open(&self) -> Result<(), Error> {
+        if let Ok(Some(check)) = IN_CONSTRUCTOR.try_with(Clone::clone) {
+            check.pass();
+        }
+        self.ensure_open()
+    }
+
+    fn ensure_open(&self) -> Result<(), Error> {
         let mut database = self.database.write();
         if database.is_none() {
             *database = Some(self.open_file().map_err(|cause| self.error(cause))?);
@@ -194,6 +202,9 @@ impl Projection {
         batch: Batch<E>,
         write: impl FnOnce(&WriteTransaction, Vec<Item<E>>) -> Handled + Send + 'static,
     ) -> Handled {
+        if let Some(check) = &batch.context.projection_check {
+            check.pass();
+        }
         let projection = self.clone();
         let file = self.file.to_path_buf();
         let apply = move |database: &Database| {
@@ -233,7 +244,7 @@ impl Projection {
                 break work(database);
             }
             drop(database);
-            self.open()?;
+            self.ensure_open()?;
         };
         // After an I/O error, redb refuses everything until the file is opened again. The lock waits
         // for all other users, because redb does not open a file that is still open.

@@ -14,6 +14,7 @@ use crate::emit::Emitted;
 use crate::erased::{AnyValue, ErasedBatch, ErasedStateless};
 use crate::failure::{FailureAction, Handled};
 use crate::metadata::Metadata;
+use crate::projection_check::missing_projection;
 #[cfg(feature = "postgres")]
 use crate::run_inbox;
 use crate::worker_context::WorkerContext;
@@ -118,12 +119,25 @@ pub(crate) async fn handle_batch(
         }
     }
     if let Some(first) = cx.item_outcomes.first() {
-        let mut prepared = worker_context.prepare_call(&first.metadata, batch.len());
-        let handled = match prepared.run((handler.call)(service, batch, &mut cx)).await {
-            Ok(Some(replies)) => cx.set_replies(replies),
-            Ok(None) => Ok(()),
-            Err(failure) => Err(failure),
+        let check = worker_context.context.projection_check.clone();
+        let is_rejected = check.as_ref().is_some_and(|check| check.is_failing())
+            && cx.item_outcomes.iter().all(|outcome| outcome.metadata.attempt() > 1);
+        let handled = if is_rejected {
+            Err(missing_projection())
+        } else {
+            let mut prepared = worker_context.prepare_call(&first.metadata, batch.len());
+            match prepared.run((handler.call)(service, batch, &mut cx)).await {
+                Ok(Some(replies)) => cx.set_replies(replies),
+                Ok(None) => Ok(()),
+                Err(failure) => Err(failure),
+            }
         };
+        // The failure is each event's own, because that of a whole batch would use an attempt.
+        if is_rejected || handled.is_ok() && check.is_some_and(|check| !check.accept_batch()) {
+            for outcome in &mut cx.item_outcomes {
+                outcome.failure.get_or_insert_with(missing_projection);
+            }
+        }
         worker_context.context.blocking_calls.finished().await;
         handled_results = batch_results(worker_context, events, cx.item_outcomes, handled).await;
     }

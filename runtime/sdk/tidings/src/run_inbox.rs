@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tidings_actors::service::WorkerEvents;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tokio::time::sleep;
+use tokio::time::{self, sleep};
 use tokio_postgres::error::SqlState;
 
 use crate::cx::{Cx, DbCx};
@@ -18,6 +18,8 @@ use crate::worker_context::WorkerContext;
 
 /// How often one attempt repeats its transaction after a conflict with another transaction.
 const REPEATS_MAX: u32 = 4;
+/// The least time that a commit gets, however short the handler's timeout is.
+const COMMIT_WAIT_MIN: Duration = Duration::from_secs(1);
 
 /// Handles one event.
 pub(crate) async fn handle(
@@ -107,7 +109,18 @@ async fn run_transaction(
     let mut db_cx = DbCx { cx: of_call, transaction };
     let handled = call(service, handler, worker_context, &mut db_cx).await;
     cx.emitted = db_cx.cx.emitted;
-    row.finish(*db_cx.transaction, &source, handled, &mut cx.emitted, context.publisher()).await
+    let has_succeeded = handled.is_ok();
+    let finishing =
+        row.finish(*db_cx.transaction, &source, handled, &mut cx.emitted, context.publisher());
+    if !has_succeeded {
+        return finishing.await;
+    }
+    // The handler was in time, so a slow commit is the database's fault. It may still take effect, which the retry finds.
+    let limit = timeout.max(COMMIT_WAIT_MIN);
+    let finished = worker_context.commits.track(time::timeout(limit, finishing)).await;
+    finished.map_err(|_| {
+        Failure::unavailable(format!("{}: waited {limit:?} for the commit", database.name()))
+    })?
 }
 
 /// Calls a handler or a reaction. A call consumes its event, so each transaction decodes it again.

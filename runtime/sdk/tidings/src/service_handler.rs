@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use tidings_actors::cluster::BoxFuture;
+#[cfg(feature = "postgres")]
+use tidings_actors::delivery::blocking_calls::BlockingCalls;
 use tidings_actors::service::{Handler, NewHandler, WorkerEvents};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::timer::TIMER_TYPE;
@@ -12,6 +14,7 @@ use crate::erased::{AnyValue, ErasedSingle};
 use crate::erased_plan::{ErasedPlan, HandlerMatch};
 use crate::failure::{FinalError, Handled};
 use crate::mixed_batch::run_mixed_batch;
+use crate::projection_check::{IN_CONSTRUCTOR, ProjectionCheck, outlives_process};
 use crate::publish::IN_WORKER;
 use crate::worker_context::WorkerContext;
 use crate::{run, run_stateful, run_workflow};
@@ -32,16 +35,21 @@ pub(crate) fn new_handler(
     probes: Probes,
 ) -> NewHandler {
     let Lifecycle { start, stop } = lifecycle;
+    let projection_check = Arc::<ProjectionCheck>::default();
     Arc::new(move |env| {
         let mut context = ServiceContext::new(env, probes.clone())
             .for_worker(&plan.propagated)
             .with_answer_handlers(plan.answer_handlers());
         context.has_cancellable_handler =
             plan.handlers.iter().any(|it| it.is_cancellable && !it.is_for_workflows());
+        if plan.needs_projection() && outlives_process(context.service()) {
+            context.projection_check = Some(Arc::clone(&projection_check));
+        }
         let plan = Arc::clone(&plan);
-        let starting = start(context.clone());
+        let check = context.projection_check.clone();
+        let starting = IN_CONSTRUCTOR.sync_scope(check.clone(), || start(context.clone()));
         Box::pin(async move {
-            let service = match starting.await {
+            let service = match IN_CONSTRUCTOR.scope(check, starting).await {
                 Ok(service) => service,
                 Err(failure) => {
                     return Err(format!("service {} cannot be created: {failure}", plan.name));
@@ -75,8 +83,9 @@ impl Handler for ServiceHandler {
     }
 
     #[cfg(feature = "postgres")]
-    fn has_transactions(&self) -> bool {
-        self.worker_context.database.is_some()
+    fn commits(&self) -> Option<BlockingCalls> {
+        let WorkerContext { database, commits, .. } = &self.worker_context;
+        if database.is_some() { Some(commits.clone()) } else { None }
     }
 
     fn stop(&mut self) -> BoxFuture<'_, ()> {

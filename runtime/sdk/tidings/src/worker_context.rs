@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_actors::cluster::BoxFuture;
+#[cfg(feature = "postgres")]
+use tidings_actors::delivery::blocking_calls::BlockingCalls;
 use tidings_actors::service::WorkerEvents;
 use tidings_actors::telemetry::handler_journal::{Place, RunningHandler};
 use tidings_actors::telemetry::spans::Parent;
@@ -59,6 +61,9 @@ pub(crate) struct WorkerContext {
     pub(crate) kept_row: RowSlot,
     #[cfg(feature = "postgres")]
     pub(crate) database: Option<Postgres>,
+    /// The commit in flight, which extends the timeout of its event.
+    #[cfg(feature = "postgres")]
+    pub(crate) commits: BlockingCalls,
 }
 
 impl WorkerContext {
@@ -75,6 +80,8 @@ impl WorkerContext {
             kept_row: RowSlot::default(),
             #[cfg(feature = "postgres")]
             database: None,
+            #[cfg(feature = "postgres")]
+            commits: BlockingCalls::default(),
         }
     }
 

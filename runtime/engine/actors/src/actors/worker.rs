@@ -129,8 +129,8 @@ impl Actor for WorkerActor {
         events.begin_batch();
         let cleared = self.parts.slot.clear_on_drop();
         let service = self.context.group.as_str();
-        let has_transactions = handler.has_transactions();
-        let extending = if has_transactions { None } else { Some(&*blocking_calls) };
+        let commits = handler.commits();
+        let extending = commits.as_ref().unwrap_or(blocking_calls);
         tokio::select! {
             // The handler is polled first, so that an event finished right at its deadline counts.
             biased;
@@ -138,7 +138,7 @@ impl Actor for WorkerActor {
             () = self.parts.inbox.interruption() => {}
             timeout = deadline(&self.parts, service, extending) => {
                 self.parts.inbox.time_out();
-                if has_transactions {
+                if commits.is_some() {
                     blocking_calls.drain(service).await;
                 }
                 return Err(timeout.into());
@@ -171,11 +171,7 @@ struct HandlerTimeout {
 ///
 /// It needs one timer per batch instead of one per event: it sleeps until the next deadline and
 /// then checks again.
-async fn deadline(
-    parts: &WorkerParts,
-    service: &str,
-    extending: Option<&BlockingCalls>,
-) -> HandlerTimeout {
+async fn deadline(parts: &WorkerParts, service: &str, extending: &BlockingCalls) -> HandlerTimeout {
     // The deadline that has had its extension. The next event has a later one.
     let mut extended = None;
     loop {
@@ -190,12 +186,11 @@ async fn deadline(
         if let Some((late_at, allowed)) = running
             && now >= late_at
         {
-            let Some(calls) = extending else { return HandlerTimeout { allowed } };
             if extended == Some(late_at) {
                 return HandlerTimeout { allowed };
             }
             // Boxed, because every batch contains this future.
-            Box::pin(calls.extend_timeout(service, allowed)).await;
+            Box::pin(extending.extend_timeout(service, allowed)).await;
             extended = Some(late_at);
             continue;
         }

@@ -32,6 +32,12 @@ impl BlockingCalls {
         task.await.unwrap_or_else(|error| resume_unwind(error.into_panic()))
     }
 
+    /// Counts `work` as a running call. It suits a commit, which takes effect even if its future is dropped.
+    pub async fn track<T>(&self, work: impl Future<Output = T>) -> T {
+        let _running = self.0.subscribe();
+        work.await
+    }
+
     /// Waits until no call runs. The handler's timeout limits this wait.
     pub async fn finished(&self) {
         if !self.0.is_closed() {
@@ -48,7 +54,7 @@ impl BlockingCalls {
         if self.0.is_closed() {
             return;
         }
-        warn!(service, timeout = ?allowed, "a blocking call exceeds its timeout; the event stays open until it returns");
+        warn!(service, timeout = ?allowed, "a blocking call or a commit exceeds its timeout; the event stays open until it returns");
         let extended = async {
             while !self.0.is_closed() {
                 self.0.closed().await;

@@ -36,9 +36,10 @@ pub trait Handler: Send + 'static {
     /// cases the worker then gets a new handler.
     fn run<'a>(&'a mut self, events: &'a mut WorkerEvents) -> BoxFuture<'a, ()>;
 
-    /// Whether each event runs in a database transaction. Its timeout rolls that back, so no blocking call extends it.
-    fn has_transactions(&self) -> bool {
-        false
+    /// The commits in flight, if each event runs in a database transaction. Only they extend its timeout, which rolls
+    /// back a transaction whose handler is still running.
+    fn commits(&self) -> Option<BlockingCalls> {
+        None
     }
 
     /// Runs when the worker is asked to stop, after its last event. It does not run after a crash.

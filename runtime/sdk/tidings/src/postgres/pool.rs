@@ -93,7 +93,7 @@ impl Postgres {
     }
 
     /// Its name in messages.
-    pub(super) fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.name
     }
 }

@@ -1,5 +1,6 @@
 //! A broadcast that would resume after a restart must say so, because a cache in memory would be empty.
 
+use tidings::api::ProblemKind;
 use tidings::service::PlanError;
 use tidings::{Error, Node};
 
@@ -72,4 +73,60 @@ async fn a_node_and_an_instance_with_a_data_directory_reject_it_too() {
         assert!(matches!(error, Error::Plan(PlanError::ReplayOrResume { .. })), "{error}");
         assert!(error.to_string().contains("`.resume_on_start()`"), "{error}");
     }
+}
+
+/// Its handler takes batches, but passes none to a projection.
+struct BatchedCache<const CHOICE: u8>(Notes);
+
+impl<const CHOICE: u8> Service for BatchedCache<CHOICE> {
+    const NAME: &'static str = "cache";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        if CHOICE == RESUMES { plan.resume_on_start() } else { plan.broadcast() }.on(Self::placed)
+    }
+}
+
+impl<const CHOICE: u8> BatchedCache<CHOICE> {
+    async fn placed(&mut self, orders: Batch<Placed>, _: &mut BatchCx) -> Handled {
+        for order in orders {
+            self.0.add(order.event.id);
+        }
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_handler_without_a_projection_keeps_its_events_until_it_chooses() {
+    let notes = Notes::default();
+    let cache = notes.clone();
+    let node = TestNode::start(move || BatchedCache::<UNSTATED>(cache.clone())).await;
+    node.publisher().publish_all(&[placed("a"), placed("b")]).await.unwrap();
+    sleep(1.mins()).await;
+    assert_eq!(notes.all().len(), 2, "retries do not call the handler");
+    let problems = node.admin().health().status().await.unwrap().problems;
+    let failing = problems.iter().find(|problem| problem.kind == ProblemKind::Failing).unwrap();
+    assert!(failing.error.as_ref().unwrap().contains("`.replay_on_start()`"), "{failing:?}");
+
+    let cache = notes.clone();
+    let builder = TestNode::builder().service(move || BatchedCache::<RESUMES>(cache.clone()));
+    let node = builder.start_on(node.stop().await).await;
+    node.wait_until_settled("cache").await;
+    assert_eq!(notes.all().len(), 4, "no event was acknowledged");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_service_that_opens_a_projection_may_leave_batches_out_of_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let projection = Projection::at(dir.path().join("cache.redb"));
+    let builder = TestNode::builder().service_with(move |_| {
+        let projection = projection.clone();
+        async move {
+            projection.open()?;
+            Ok(BatchedCache::<UNSTATED>(Notes::default()))
+        }
+    });
+    let node = builder.start().await;
+    node.publish(placed("a")).await;
+    node.wait_until_settled("cache").await;
+    assert_eq!(node.attempts(), 1);
 }
