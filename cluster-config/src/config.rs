@@ -826,18 +826,25 @@ impl Secret {
         Self(value.into())
     }
 
-    /// Reads a file with one secret, without its byte order mark and line break. The error quotes none of it.
+    /// Reads a file with a secret of one line. The error quotes none of it.
     #[doc(hidden)]
     pub fn read(file: &std::path::Path) -> Result<Self, String> {
-        let text = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
-        let line = text.trim_start_matches(['\u{feff}', '\r', '\n']).trim_end();
-        if line.is_empty() {
-            return Err("it is empty, but must contain a secret".to_owned());
-        }
-        if line.contains('\n') {
+        let secret = Self::read_lines(file)?;
+        if secret.0.contains('\n') {
             return Err("it must contain only one line, with the secret".to_owned());
         }
-        Ok(Self::new(line))
+        Ok(secret)
+    }
+
+    /// Reads a file whose secret may span lines, such as a PEM key, without its byte order mark and outer line breaks.
+    #[doc(hidden)]
+    pub fn read_lines(file: &std::path::Path) -> Result<Self, String> {
+        let text = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
+        let text = text.trim_start_matches(['\u{feff}', '\r', '\n']).trim_end();
+        if text.is_empty() {
+            return Err("it is empty, but must contain a secret".to_owned());
+        }
+        Ok(Self::new(text))
     }
 
     /// The secret itself. Do not print it.

@@ -1,8 +1,10 @@
 //! Replaces `${env:NAME}` and `${file:PATH}` in a setting, so that a project file needs to have no secret.
 
+use std::env;
 use std::ffi::OsString;
 use std::path::Path;
-use std::{env, fs};
+
+use tidings_config::config::Secret;
 
 /// The text with the values that it refers to. A path is relative to `dir`. The error quotes no value.
 pub(crate) fn insert_secrets(text: &str, dir: &Path) -> Result<String, String> {
@@ -24,10 +26,9 @@ fn insert_with(
                 .ok_or_else(|| format!("the variable {name} is not set"))?
                 .into_string()
                 .map_err(|_| format!("the variable {name} is not valid UTF-8"))?,
-            Some(("file", path)) => fs::read_to_string(dir.join(path))
-                .map_err(|error| format!("the file {path} cannot be read: {error}"))?
-                .trim_start_matches('\u{feff}')
-                .trim_end()
+            Some(("file", path)) => Secret::read_lines(&dir.join(path))
+                .map_err(|why| format!("the file {path} cannot be read: {why}"))?
+                .expose()
                 .to_owned(),
             // A password may have these characters.
             _ => ["${", reference, "}"].concat(),
@@ -45,6 +46,8 @@ fn insert_with(
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -57,7 +60,9 @@ mod tests {
         assert_eq!(insert("x${y}${env:USER").unwrap(), "x${y}${env:USER");
         assert_eq!(insert("${env:OTHER}").unwrap_err(), "the variable OTHER is not set");
         fs::write(dir.path().join("key"), "\n").unwrap();
-        assert!(insert("a://b:${file:key}@c").unwrap_err().starts_with("${file:key} is empty"));
+        assert!(insert("a://b:${file:key}@c").unwrap_err().contains("it is empty"));
+        fs::write(dir.path().join("key"), "\u{feff}two\nlines\r\n").unwrap();
+        assert_eq!(insert("${file:key}").unwrap(), "two\nlines");
         assert!(insert("${file:lost}").unwrap_err().starts_with("the file lost cannot be read"));
     }
 }

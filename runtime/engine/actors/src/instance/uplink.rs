@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::{fmt, fs, io};
+use std::{fmt, io};
 
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
@@ -68,9 +68,9 @@ impl SecretSource {
         match self {
             Self::Value(secret) => Ok(secret.clone()),
             Self::File(file) => {
-                let text = fs::read_to_string(file).map_err(|error| error.to_string());
-                let secret =
-                    text.and_then(|text| text.parse::<Secret>().map_err(|error| error.to_string()));
+                let secret = tidings_config::config::Secret::read(file).and_then(|text| {
+                    text.expose().parse::<Secret>().map_err(|error| error.to_string())
+                });
                 secret.map_err(|reason| ConnectError::SecretFile { file: file.clone(), reason })
             }
         }
@@ -501,5 +501,21 @@ impl Transport for Uplink {
         let has_leader = leader != Leader::Unknown;
         self.has_leader.store(has_leader, Ordering::Relaxed);
         self.has_had_leader.fetch_or(has_leader, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::name::CredentialName;
+
+    use super::*;
+
+    #[test]
+    fn a_credential_file_may_begin_with_a_byte_order_mark() {
+        let secret = Secret::generate(CredentialName::new("billing").unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("secret");
+        std::fs::write(&file, format!("\u{feff}{}\r\n", secret.expose())).unwrap();
+        assert_eq!(SecretSource::File(file).read().unwrap(), secret);
     }
 }

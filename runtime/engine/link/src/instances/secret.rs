@@ -96,10 +96,9 @@ pub(super) fn server_proof(verifier: &Verifier, binding: &Key) -> Key {
 impl FromStr for Secret {
     type Err = BadSecret;
 
-    /// Parses the text of a secret. It ignores what editors add to a file: a byte order mark, and white space.
+    /// Parses the text of a secret. White space around the text is ignored.
     fn from_str(text: &str) -> Result<Self, BadSecret> {
-        let text = text.trim_start_matches('\u{feff}').trim();
-        let parts = text.strip_prefix(Self::PREFIX).and_then(|rest| rest.split_once(':'));
+        let parts = text.trim().strip_prefix(Self::PREFIX).and_then(|rest| rest.split_once(':'));
         let (name, digits) = parts.ok_or(BadSecret)?;
         let digits: Option<Vec<_>> = digits.chars().map(|digit| digit.to_digit(16)).collect();
         let digits = digits.ok_or(BadSecret)?;
