@@ -705,22 +705,46 @@ fn no_advice_destroys_data() {
         if !path.starts_with("runtime/") || NO_ADVICE.contains(&path.as_str()) {
             continue;
         }
-        // A text can continue on the next line.
-        let code =
-            code.split_whitespace().filter(|word| *word != "\\").collect::<Vec<_>>().join(" ");
-        for (command, before) in
-            DESTRUCTIVE.iter().flat_map(|it| [(it, "tidings "), (it, "\""), (it, "`")])
-        {
+        for command in destructive_commands(&code) {
+            wrong.push(format!("{path}: `{command}` needs --dry-run or --help"));
+        }
+    }
+    tell(&format!("destructive commands: {} looked for", DESTRUCTIVE.len()), &wrong);
+}
+
+/// The commands in this code's texts that would destroy data.
+fn destructive_commands(code: &str) -> Vec<String> {
+    // A text can continue on the next line.
+    let code = code.split_whitespace().filter(|word| *word != "\\").collect::<Vec<_>>().join(" ");
+    let mut found = Vec::new();
+    for command in DESTRUCTIVE {
+        for before in ["tidings ", "\"", "`"] {
             for rest in code.split(&format!("{before}{command}")).skip(1) {
                 let flags = rest.split(['`', '"']).next().unwrap_or_default();
-                let harmless = ["--dry-run", "--help", "--age forever", "--to missed"];
-                if !harmless.iter().any(|flag| flags.contains(flag)) {
-                    wrong.push(format!("{path}: `{command}{flags}` needs --dry-run or --help"));
+                let is_harmless = ["--dry-run", "--help", "--age forever"].iter().any(|flag| flags.contains(flag))
+                        // It neither skips an event nor repeats a handled one.
+                        || command == "service seek" && flags.ends_with(" --to missed");
+                if !is_harmless {
+                    found.push(format!("{command}{flags}"));
                 }
             }
         }
     }
-    tell(&format!("destructive commands: {} looked for", DESTRUCTIVE.len()), &wrong);
+    found
+}
+
+#[test]
+fn only_a_seek_to_missed_events_is_harmless_advice() {
+    let found = |command| destructive_commands(&format!("Run `tidings {command}`."));
+    assert_eq!(found("service seek mail --topic jobs --to missed"), [""; 0]);
+    for command in [
+        "service seek mail --topic jobs --to end",
+        "service seek mail --topic missed --to start",
+        "service seek mail --reset-state",
+        "service rm mail --to missed",
+    ] {
+        assert_eq!(found(command), [command]);
+    }
 }
 
 /// Users meet one word for a service and one for its process, in the book and in the help of the commands.

@@ -148,6 +148,26 @@ def test_migrate_upgrades_the_database_of_a_release(release: str, server: Server
     old.assert_a_service_can_claim_and_emit()
 
 
+def test_the_compared_rows_show_any_change_to_a_releases_data(server: Server) -> None:
+    database = Database(server)
+    database.run((MIGRATIONS / "0001_initial.sql").read_text() + ROWS)
+    relations = """select relname from pg_class
+        where relnamespace = 'tidings'::regnamespace and relkind in ('r', 'S')"""
+    assert len(database.rows()) == len(database.run(relations))
+    assert database.rows()[0] == database.run("table tidings.inbox")
+    for damage in [
+        "update tidings.inbox set reply = '1'",
+        "delete from tidings.inbox",
+        "update tidings.outbox set data = '2'",
+        "delete from tidings.outbox_log",
+        "update tidings.relay set deleted_through = 1",
+        "select nextval('tidings.outbox_seq_seq')",
+    ]:
+        rows = database.rows()
+        database.run(damage)
+        assert database.rows() != rows, damage
+
+
 def test_the_migrations_can_be_reversed(server: Server) -> None:
     database = Database(server)
     database.migrate()

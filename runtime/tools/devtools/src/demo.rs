@@ -96,7 +96,7 @@ impl Args {
         let is_interrupted = signal.is_received();
         match report {
             Ok(report) => {
-                report.with_doubts(is_interrupted, self.kill_interval().is_some()).conclude(output)
+                report.with_ending(is_interrupted, self.kill_interval().is_some()).conclude(output)
             }
             Err(error) if is_interrupted => {
                 output.warn(&error.to_string());

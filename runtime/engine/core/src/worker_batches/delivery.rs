@@ -131,6 +131,10 @@ pub struct FinalError {
 }
 
 impl FinalError {
+    /// How the message of [`DeadReason::ProcessCrashed`] ends. A paused event has only its message to show the reason.
+    #[doc(hidden)]
+    pub const PROCESSES_CRASHED: &str = "processes crashed or hung while handling the event";
+
     pub const fn new(reason: DeadReason, message: String) -> Self {
         Self { reason, message }
     }

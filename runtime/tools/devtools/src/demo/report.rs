@@ -71,31 +71,31 @@ pub(crate) struct DemoReport {
     unacknowledged: u64,
     longest_pause_ms: u64,
     /// Why the run is inconclusive.
-    inconclusive: Vec<Doubt>,
+    inconclusive: Vec<InconclusiveReason>,
 }
 
 /// Why a run without a loss does not pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(into = "&'static str")]
-enum Doubt {
+enum InconclusiveReason {
     Interrupted,
     NoSignUp,
     Unhandled,
     NoKill,
 }
 
-impl From<Doubt> for &'static str {
-    fn from(doubt: Doubt) -> Self {
-        match doubt {
-            Doubt::Interrupted => interruption::REASON,
-            Doubt::NoSignUp => "no sign-up was acknowledged, so nothing was checked",
-            Doubt::Unhandled => "the services have not handled every sign-up",
-            Doubt::NoKill => "no leader was killed",
+impl From<InconclusiveReason> for &'static str {
+    fn from(reason: InconclusiveReason) -> Self {
+        match reason {
+            InconclusiveReason::Interrupted => interruption::REASON,
+            InconclusiveReason::NoSignUp => "no sign-up was acknowledged, so nothing was checked",
+            InconclusiveReason::Unhandled => "the services have not handled every sign-up",
+            InconclusiveReason::NoKill => "no leader was killed",
         }
     }
 }
 
-impl Doubt {
+impl InconclusiveReason {
     fn error(self) -> CliError {
         let help = match self {
             Self::Interrupted => return interruption::error(),
@@ -252,38 +252,38 @@ impl DemoReport {
             inconclusive: Vec::new(),
         };
         if acknowledged == 0 {
-            report.add_doubt(Doubt::NoSignUp);
+            report.add_inconclusive(InconclusiveReason::NoSignUp);
         }
         if n_unhandled > 0 {
-            report.add_doubt(Doubt::Unhandled);
+            report.add_inconclusive(InconclusiveReason::Unhandled);
         }
         report
     }
 
-    /// Adds the doubts that the sign-ups do not show.
-    pub(crate) fn with_doubts(mut self, is_interrupted: bool, needs_kill: bool) -> Self {
+    /// Adds the reasons for an inconclusive run that the sign-ups do not show.
+    pub(crate) fn with_ending(mut self, is_interrupted: bool, needs_kill: bool) -> Self {
         if needs_kill && self.kills == 0 {
-            self.add_doubt(Doubt::NoKill);
+            self.add_inconclusive(InconclusiveReason::NoKill);
         }
         if is_interrupted {
-            self.add_doubt(Doubt::Interrupted);
+            self.add_inconclusive(InconclusiveReason::Interrupted);
         }
         self
     }
 
     /// Makes this the first reason for an inconclusive run. A loss fails the run whatever else has happened.
-    fn add_doubt(&mut self, doubt: Doubt) {
+    fn add_inconclusive(&mut self, reason: InconclusiveReason) {
         if self.verdict != Verdict::Fail {
             self.verdict = Verdict::Inconclusive;
-            self.inconclusive.insert(0, doubt);
+            self.inconclusive.insert(0, reason);
         }
     }
 
     /// Prints the report, and fails unless it passes. The verdict outranks a closed pipe, which alone exits with 0.
     pub(crate) fn conclude(&self, output: &Output) -> Result<(), CliError> {
         let printed = output.one(self, Self::text);
-        if let Some(doubt) = self.inconclusive.first() {
-            return Err(doubt.error());
+        if let Some(reason) = self.inconclusive.first() {
+            return Err(reason.error());
         }
         if self.verdict == Verdict::Fail {
             return Err(CliError::Node {
@@ -314,7 +314,9 @@ impl DemoReport {
                 format!("FAIL: lost {}.", count_noun(self.lost, "acknowledged sign-up"))
             }
             Verdict::Inconclusive => {
-                let line = |&doubt: &Doubt| format!("INCONCLUSIVE: {}.", <&str>::from(doubt));
+                let line = |&reason: &InconclusiveReason| {
+                    format!("INCONCLUSIVE: {}.", <&str>::from(reason))
+                };
                 self.inconclusive.iter().map(line).collect::<Vec<_>>().join("\n")
             }
         };
@@ -363,17 +365,20 @@ mod tests {
         let handled = Observed { mailed: addresses("a"), n_counted: 1, ..Observed::default() };
         let one = SignUps { acknowledged: addresses("a"), ..SignUps::default() };
         let report = |n_kills| DemoReport::new(&one, &handled, n_kills);
-        assert_eq!(report(1).with_doubts(false, true).verdict, Verdict::Pass);
-        assert_eq!(report(0).with_doubts(false, false).verdict, Verdict::Pass);
-        for (report, doubt) in [
-            (report(1).with_doubts(true, true), Doubt::Interrupted),
-            (report(0).with_doubts(false, true), Doubt::NoKill),
-            (DemoReport::new(&SignUps::default(), &Observed::default(), 1), Doubt::NoSignUp),
+        assert_eq!(report(1).with_ending(false, true).verdict, Verdict::Pass);
+        assert_eq!(report(0).with_ending(false, false).verdict, Verdict::Pass);
+        for (report, reason) in [
+            (report(1).with_ending(true, true), InconclusiveReason::Interrupted),
+            (report(0).with_ending(false, true), InconclusiveReason::NoKill),
+            (
+                DemoReport::new(&SignUps::default(), &Observed::default(), 1),
+                InconclusiveReason::NoSignUp,
+            ),
         ] {
             assert_eq!(report.verdict, Verdict::Inconclusive);
-            assert_eq!(report.inconclusive, [doubt]);
+            assert_eq!(report.inconclusive, [reason]);
         }
-        let lost = DemoReport::new(&one, &Observed::default(), 0).with_doubts(true, true);
+        let lost = DemoReport::new(&one, &Observed::default(), 0).with_ending(true, true);
         assert_eq!(lost.verdict, Verdict::Fail);
     }
 

@@ -12,8 +12,10 @@ use tidings::api::routes::{
 };
 use tidings::api::{
     DeadLetterInfo, DeadLetterList, DeadLetterQuery, DeadLetterReason, EventInfo, EventRef,
-    Membership, NodeRole, PageQuery, Request, RetryRequest, ServiceInfo, StatusInfo,
+    Membership, NodeRole, PageQuery, Request, RetryRequest, RetryingEventInfo, ServiceInfo,
+    StatusInfo,
 };
+use tidings::failure::FinalError;
 use tidings_actors::telemetry::handler_journal::now_us;
 use tidings_checker::history::HistoryEvent;
 use tidings_client::Connection;
@@ -173,7 +175,7 @@ impl Inspector {
     async fn retry_crashed(&mut self, group: &str) -> Result<(), NoAnswer> {
         let mut events = Vec::new();
         for event in self.call(ListRetrying::request(group)).await?.events {
-            if event.next_attempt_at.is_none() && event.message.contains("processes crashed") {
+            if is_paused_by_crashes(&event) {
                 events.push(EventRef::new(&event.topic, event.partition, event.offset));
             }
         }
@@ -258,13 +260,7 @@ impl Inspector {
         &self,
         DeadLetterInfo { service: group, reason, message, event, .. }: &DeadLetterInfo,
     ) {
-        // The run has killed three processes during a slow handler. A process that crashes by
-        // itself fails the run anyway.
-        if *reason == DeadLetterReason::ProcessCrashed {
-            return;
-        }
-        // The run has published a type before it deployed the handler.
-        if message == MOVED_ON {
+        if is_caused_by_run(reason, message) {
             return;
         }
         self.journal.update_group(group, |summary| {
@@ -343,6 +339,23 @@ impl Inspector {
     }
 }
 
+/// Whether the run's own faults explain a dead letter, so that it does not count against its service.
+fn is_caused_by_run(reason: &DeadLetterReason, message: &str) -> bool {
+    match reason {
+        // The run has killed three processes during a slow handler. A process that crashes by itself fails the run anyway.
+        DeadLetterReason::ProcessCrashed => true,
+        // The run has published a type before it deployed the handler.
+        DeadLetterReason::WaitedTooLong => message == MOVED_ON,
+        _ => false,
+    }
+}
+
+fn is_paused_by_crashes(event: &RetryingEventInfo) -> bool {
+    let count = event.message.strip_suffix(FinalError::PROCESSES_CRASHED);
+    event.next_attempt_at.is_none()
+        && count.is_some_and(|count| count.trim_end().parse::<u32>().is_ok())
+}
+
 /// The events that were stored when a drain began. Working them off is progress, even if the lag grows meanwhile.
 #[derive(Default)]
 struct Backlog {
@@ -366,5 +379,49 @@ impl Backlog {
             }
         }
         has_shrunk
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_kills_and_late_deploys_excuse_a_dead_letter() {
+        assert!(is_caused_by_run(&DeadLetterReason::ProcessCrashed, ""));
+        assert!(is_caused_by_run(&DeadLetterReason::WaitedTooLong, MOVED_ON));
+        assert!(!is_caused_by_run(&DeadLetterReason::WaitedTooLong, "not in stock"));
+        for reason in [
+            DeadLetterReason::Fatal,
+            DeadLetterReason::AttemptsExhausted,
+            DeadLetterReason::Undecodable,
+        ] {
+            for message in ["not in stock", MOVED_ON, FinalError::PROCESSES_CRASHED] {
+                assert!(!is_caused_by_run(&reason, message), "{reason}: {message}");
+            }
+        }
+    }
+
+    /// Any other paused event stays in the backlog, which fails the run.
+    #[test]
+    fn only_a_key_that_crashes_have_paused_is_retried() {
+        let is_retried = |message: &str, next_attempt_at: Option<&str>| {
+            is_paused_by_crashes(&RetryingEventInfo {
+                topic: "orders".to_owned(),
+                partition: 0,
+                offset: 7,
+                id: None,
+                failed_attempts: 3,
+                uncounted_attempts: 0,
+                next_attempt_at: next_attempt_at.map(str::to_owned),
+                message: message.to_owned(),
+            })
+        };
+        let crashed = format!("3 {}", FinalError::PROCESSES_CRASHED);
+        assert!(is_retried(&crashed, None));
+        assert!(!is_retried(&crashed, Some("2026-01-02T03:04:05Z")));
+        for failure in ["no server", "2 renderer processes crashed", &format!("ask: {crashed}")] {
+            assert!(!is_retried(failure, None), "{failure}");
+        }
     }
 }

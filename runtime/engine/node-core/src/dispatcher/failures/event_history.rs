@@ -140,7 +140,7 @@ impl EventHistory {
         let reason = self.given_up()?;
         let message = match (reason, &self.last_error) {
             (DeadReason::ProcessCrashed, _) => {
-                format!("{} processes crashed or hung while handling the event", self.n_crashes)
+                format!("{} {}", self.n_crashes, FinalError::PROCESSES_CRASHED)
             }
             (_, Some(error)) => error.to_string(),
             (_, None) => String::new(),
