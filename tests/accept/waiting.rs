@@ -68,6 +68,8 @@ fn keys_and_tenants_are_named(cluster: &Cluster) {
     cluster.publish_all("parcels", [event(BOOKED, "later:1"), event(BOOKED, "later:1")]).unwrap();
     cluster.publish_all("parcels", (0..50).map(|n| event(BOOKED, &format!("slow:{n}")))).unwrap();
     cluster.wait_for_text("service retrying dispatch", "parcels@3 1 (1 not counted)");
+    let failed = format!("parcels@3 {BOOKED} later:1 retrying");
+    cluster.wait_for_text("service work dispatch --state failed", &failed);
     let shown = cluster.wait_for_text(SHOW, "RUNNING slow 30 30 20");
     assert!(shown.contains(r"<b>odd\u{202e}:1 3 parcels@0 an instance that handles"), "{shown}");
     assert!(shown.contains("later:1 2 parcels@3 the end of a retry delay"), "{shown}");

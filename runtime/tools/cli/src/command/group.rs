@@ -291,6 +291,9 @@ async fn list_retrying(client: &NodeClient, output: &Output, group: &str) -> Res
         None => output.hint("no events are being retried"),
         Some(event) => {
             let event_ref = EventRef::new(&event.topic, event.partition, event.offset);
+            // Only the events themselves have their keys, and the work list reads them.
+            let work = output.with_flags(&format!("tidings service work {group} --state failed"));
+            output.hint(&format!("their keys and types:  {work}"));
             output.next(&[
                 &format!("tidings service retry {group} {event_ref}"),
                 &format!("tidings service retry {group} --all"),

@@ -28,7 +28,8 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Wait up to --timeout for the node to be ready; exit with 3 if it is not
+    /// Wait up to --timeout for the node to be ready, as /readyz reports; exit with 3 if it is not. Failing events and
+    /// paused keys do not count
     #[arg(long)]
     until_healthy: bool,
     /// Refresh every second until Ctrl-C
