@@ -86,7 +86,7 @@ use crate::work::{EventWait, InFlightEvent, UnsettledEvent};
 
 pub(crate) use attempts::AttemptState;
 pub(crate) use catch_up::CatchUpHold;
-pub(crate) use members::event_types::Stance;
+pub(crate) use members::event_types::Handling;
 pub(crate) use outcomes::pending_proposals::is_proposal;
 pub(crate) use scheduler::EarlierEvents;
 pub use turn::{Clocks, Outbox};

@@ -8,7 +8,7 @@ use tidings_types::layout::catch_up::TopicType;
 use tidings_types::offset::TopicOffset;
 
 use crate::dispatcher::Dispatcher;
-use crate::dispatcher::members::event_types::Stance;
+use crate::dispatcher::members::event_types::Handling;
 
 /// Identifies a time in which a group starts no event, because it waits for a catch-up. A seek begins another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl Dispatcher {
     }
 
     /// How the versions that last ran a group treat a type; `None` if none has run in this term.
-    pub(crate) fn stance(&self, group: GroupId, of: TopicType) -> Option<Stance> {
-        self.groups.get(&group)?.scheduler.types.stance(of)
+    pub(crate) fn handling(&self, group: GroupId, of: TopicType) -> Option<Handling> {
+        self.groups.get(&group)?.scheduler.types.handling(of)
     }
 }

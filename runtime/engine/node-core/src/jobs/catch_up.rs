@@ -20,7 +20,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::offset::LogIndex;
 use tracing::{error, info};
 
-use crate::dispatcher::{CatchUpHold, Stance};
+use crate::dispatcher::{CatchUpHold, Handling};
 use crate::jobs::catch_up::search::Search;
 use crate::jobs::job::{Job, JobContext, JobOutput, JobWork};
 use crate::task::Task;
@@ -66,8 +66,8 @@ impl CatchUp {
         self.next_ignored_check = cx.now.mono + IGNORED_CHECK_INTERVAL;
         for PassedOverType { group, of, is_ignored: was_ignored } in cx.state.passed_over().types()
         {
-            let Some(stance) = cx.dispatcher.stance(group, of) else { continue };
-            let is_ignored = stance == Stance::Ignores;
+            let Some(handling) = cx.dispatcher.handling(group, of) else { continue };
+            let is_ignored = handling == Handling::Ignores;
             if is_ignored != was_ignored {
                 propose(group, CatchUpChange::SetIgnored { of, is_ignored }, out);
             }

@@ -21,7 +21,7 @@ const FAILURES_MIN: u32 = 5;
 /// The number of waiting events above which a service can be behind. A service is too slow if more than this many
 /// events wait, and one of them has waited for longer than `BEHIND_MS`.
 const BEHIND_EVENTS: u64 = 20;
-const BEHIND_MS: u64 = 10_000;
+pub(super) const BEHIND_MS: u64 = 10_000;
 /// The time that a service may take to start or to stop while an event waits for it.
 const CHANGING_MS: u64 = 60_000;
 /// Keys or tenants that a problem names.

@@ -1,4 +1,4 @@
-//! The problem of events that a service passed over, and that its new handler did not get.
+//! The problems of events that a service passed over, and that its new handler has not got.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,12 +8,41 @@ use tidings_state_machine::{MissedEvents, StateMachine};
 use tidings_types::name::service_of;
 use tidings_types::seam::millis;
 
+use crate::problems::group::BEHIND_MS;
 use crate::problems::text::{count, problem};
 
 /// How long after its handler's deploy a missed event is a problem. An operator may not want it delivered.
 const SHOWN_FOR: Duration = Duration::from_secs(24 * 3_600);
 /// The types that a problem names.
 const TYPES_MAX: usize = 3;
+
+/// Explains the services whose catch-up takes long at this cluster time, in place of a guess about their workers.
+pub(crate) fn add_catch_ups(problems: &mut Vec<ProblemInfo>, state: &StateMachine, now_ms: u64) {
+    for group in state.passed_over().due_groups() {
+        let due = state.passed_over().due(group);
+        let n_events = due.iter().map(|events| events.n_events).sum();
+        let is_late = due.iter().any(|events| events.since_ms + BEHIND_MS < now_ms);
+        let Some((name, _)) = state.groups().topics_of(group) else { continue };
+        if n_events == 0 || !is_late {
+            continue;
+        }
+        let name = name.as_str();
+        problems.retain(|other| {
+            other.kind != ProblemKind::Behind || other.service.as_deref() != Some(name)
+        });
+        let events = count(n_events, "earlier event", "earlier events");
+        problems.push(ProblemInfo {
+            detail: format!(
+                "{name} passed them over before it had their handler. Once an instance with that handler runs, the \
+                 leader searches the log for them. Newer events wait until then, so that each key stays in order."
+            ),
+            base_service: Some(service_of(name).0.to_owned()),
+            service: Some(name.to_owned()),
+            command: format!("tidings service show {}", shell_quote(name)),
+            ..problem(Severity::Warning, ProblemKind::Behind, format!("{name} waits for {events}"))
+        });
+    }
+}
 
 /// One problem for each service and topic with missed events, at this cluster time.
 pub(crate) fn missed_events(state: &StateMachine, now_ms: u64) -> Vec<ProblemInfo> {

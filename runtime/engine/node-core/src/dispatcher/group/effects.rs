@@ -11,7 +11,7 @@ use crate::dispatcher::failures::event_history::EventHistory;
 use crate::dispatcher::fairness::local_limit::CellShare;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::keyed_state::timers::Timers;
-use crate::dispatcher::members::event_types::{MemberIdx, Stance};
+use crate::dispatcher::members::event_types::{Handling, MemberIdx};
 use crate::dispatcher::members::group_members::MemberChange;
 use crate::dispatcher::outcomes::pending_proposals::PendingProposal;
 use crate::dispatcher::turn::TurnContext;
@@ -223,7 +223,8 @@ impl GroupDispatcher {
         self.scheduler.declare(&self.filters, &declarations);
         self.is_catching_up = self.due_types.iter().any(|&of| {
             // The hold outlasts that member, because the search relies on it.
-            self.is_catching_up || self.scheduler.types.stance(of).is_some_and(Stance::is_decided)
+            self.is_catching_up
+                || self.scheduler.types.handling(of).is_some_and(Handling::is_decided)
         });
     }
 }

@@ -37,13 +37,13 @@ pub(crate) struct Restriction {
 
 /// How a version treats a type. Among several versions, the highest counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Stance {
+pub(crate) enum Handling {
     Unaware,
     Ignores,
     Handles,
 }
 
-impl Stance {
+impl Handling {
     pub(crate) const fn is_decided(self) -> bool {
         !matches!(self, Self::Unaware)
     }
@@ -177,15 +177,15 @@ impl EventTypes {
     }
 
     /// How the versions treat a type; `None` until a member has declared one.
-    pub(crate) fn stance(&self, TopicType { topic, type_hash }: TopicType) -> Option<Stance> {
+    pub(crate) fn handling(&self, TopicType { topic, type_hash }: TopicType) -> Option<Handling> {
         let topic = self.shown(topic);
         let of_version = |version: &Declaration| {
-            let Some(handled) = &version.handled else { return Stance::Handles };
+            let Some(handled) = &version.handled else { return Handling::Handles };
             match handled.find_by_hash(topic, type_hash) {
-                Some(filter) if filter.event_type.is_some() => Stance::Handles,
-                _ if version.ignored.find_by_hash(topic, type_hash).is_some() => Stance::Ignores,
-                Some(_) => Stance::Handles,
-                None => Stance::Unaware,
+                Some(filter) if filter.event_type.is_some() => Handling::Handles,
+                _ if version.ignored.find_by_hash(topic, type_hash).is_some() => Handling::Ignores,
+                Some(_) => Handling::Handles,
+                None => Handling::Unaware,
             }
         };
         self.versions.iter().map(of_version).max()

@@ -312,7 +312,7 @@ impl RecentIds {
     ) -> Found {
         let Some(identity) = candidate.identity else { return Found::Nothing };
         // Other events than requests cost no lookup there.
-        let requests = candidate.event.reply_address().and(Some(requests));
+        let requests = candidate.event.reply_address().is_some().then_some(requests);
         let find = |identity| self.find_as(identity, now_ms, requests);
         if may_be_forwarded {
             find(identity.forwarded()).or_else(|| find(identity))

@@ -1,5 +1,7 @@
 //! Which passed-over events a declaration makes due, and what the leader's command does with them.
 
+use std::time::Duration;
+
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, ProducerId, Sequence, TypeHash};
 use tidings_types::layout::acks::{Acks, IgnoredEvent, NextAttempt, ack_ranges};
@@ -10,6 +12,7 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::GROUP_PASSED_OVER_TYPES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::retention::{Retention, TopicRetention};
 use tidings_types::version::ClusterVersion;
 
 use crate::naive_test::records;
@@ -170,6 +173,23 @@ fn older_events_are_missed_until_an_operator_includes_them() {
     let change = CatchUpChange::IncludeMissed { topic: TOPIC };
     command(&mut state, Command::CatchUp { group: GROUP, change }).unwrap();
     assert_eq!((due(&state), state.passed_over().missed()), (Some([0, 2, 2]), Vec::new()));
+}
+
+#[test]
+fn passed_over_events_outlast_their_age_for_an_hour_but_no_size_limit() {
+    let mut state = cluster();
+    apply(&mut state, SectionKind::Records, &records(TOPIC, 1, ProducerId::NONE, Sequence::new(0)));
+    pass_over(&mut state, &[0]);
+    ack(&mut state, 1, 10);
+    let retention = Retention { age: Duration::from_secs(60), ..Retention::FOREVER };
+    let n_expired = |own, minutes| {
+        let now_ms = state.ts_ms + minutes * MINUTE_MS;
+        state.retention().expired_with(TOPIC, own, &retention, now_ms).n_events
+    };
+    let plain = TopicRetention::default();
+    assert_eq!([n_expired(plain, 59), n_expired(plain, 61)], [0, 11]);
+    assert_eq!(n_expired(TopicRetention { bytes: Some(0), ..plain }, 2), 11);
+    assert_eq!(n_expired(TopicRetention { drops: true, ..plain }, 2), 11);
 }
 
 /// The old version can still have events in flight when the new one declares their type.

@@ -1,7 +1,9 @@
 //! Queries about the events that groups have passed over.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
+use tidings_types::cell::Way;
 use tidings_types::filter::EventFilter;
 use tidings_types::id::{GroupId, TopicId, TypeHash};
 use tidings_types::layout::acks::Exception;
@@ -20,6 +22,8 @@ pub struct DueEvents {
     /// They lie among these offsets.
     pub offsets: Range<Offset>,
     pub n_events: u64,
+    /// The cluster time from which they have waited for the catch-up.
+    pub since_ms: u64,
 }
 
 /// The retained events of one type that a catch-up has left out.
@@ -81,10 +85,25 @@ impl<'a> PassedOverQueries<'a> {
     /// The events that a catch-up of a group would cover now.
     pub fn due(self, group: GroupId) -> Vec<DueEvents> {
         let events = |&of: &TopicType| {
-            let (offsets, n_events) = self.table().get(group, of)?.recent(self.state.ts_ms);
-            Some(DueEvents { of, offsets, n_events })
+            let record = self.table().get(group, of)?;
+            let (offsets, n_events) = record.recent(self.state.ts_ms);
+            let since_ms = record.changed_ms.max(self.table().declared_ms(group)?);
+            Some(DueEvents { of, offsets, n_events, since_ms })
         };
         self.table().due_types(group).iter().filter_map(events).collect()
+    }
+
+    /// For each topic, the first event that a catch-up at this cluster time could deliver.
+    pub(crate) fn first_recent(self, now_ms: u64) -> BTreeMap<TopicId, Offset> {
+        let mut firsts = BTreeMap::new();
+        for (_, of, record) in self.table().all() {
+            let (offsets, _) = record.recent(now_ms);
+            if !offsets.is_empty() {
+                let first = firsts.entry(of.topic).or_insert(offsets.start);
+                *first = offsets.start.min(*first);
+            }
+        }
+        firsts
     }
 
     /// The missed events of all groups.
@@ -102,7 +121,8 @@ impl<'a> PassedOverQueries<'a> {
     /// What a catch-up does with an event of a due type, unless its key has moved on. `None` if the group has not passed
     /// it over.
     pub fn fate_of(self, group: GroupId, at: TopicOffset, event: &Event) -> Option<CatchUpFate> {
-        let subscription = self.state.groups.get(&group)?.subscriptions.get(&at.topic)?;
+        let found = self.state.groups.get(&group)?;
+        let subscription = found.subscriptions.get(&at.topic)?;
         let cursor = subscription.cursor();
         if !cursor.is_acked(at.offset) {
             return None;
@@ -120,7 +140,12 @@ impl<'a> PassedOverQueries<'a> {
             Some(_) => return None,
         };
         let asked = event.reply_address().and_then(|to| self.state.groups().asked_as(to.group));
-        Some(if asked == Some(group) { CatchUpFate::Leave } else { fate })
+        if asked == Some(group) {
+            return Some(CatchUpFate::Leave);
+        }
+        // Handled timers and answers stay in the old cell, so nothing here shows whether they have moved the key on.
+        let may_have_moved_on = found.state.is_some() && event.way() == Way::Moved;
+        Some(if may_have_moved_on { CatchUpFate::DeadLetter } else { fate })
     }
 
     /// Whether a handler of a group has completed an event, or may have.

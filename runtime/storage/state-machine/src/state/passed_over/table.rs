@@ -166,6 +166,10 @@ impl PassedOver {
         self.due.get(&group).map(|due| due.changed_at)
     }
 
+    pub(super) fn declared_ms(&self, group: GroupId) -> Option<u64> {
+        self.groups.get(&group).map(|records| records.declared_ms)
+    }
+
     pub(super) fn set_due(&mut self, group: GroupId, types: Vec<TopicType>, index: LogIndex) {
         if types.is_empty() {
             self.due.remove(&group);

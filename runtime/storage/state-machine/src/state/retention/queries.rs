@@ -3,6 +3,9 @@
 //! Each topic is trimmed on its own, so an unsettled event holds back only its own topic. Only the ack floor
 //! counts, not the acks above it. Dead letters and redriven events hold back nothing: they are settled in
 //! their subscription and contain their payload.
+//!
+//! Events that a catch-up may still deliver outlast their age, but no size limit. Otherwise a type that no service ever
+//! handles could fill the disk.
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::ops::Range;
@@ -62,12 +65,18 @@ impl<'a> Trimming<'a> {
         topic: &'a Topic,
         own: TopicRetention,
         floors: &Floors,
+        first_passed_over: Option<Offset>,
         retention: &Retention,
         now_ms: u64,
     ) -> Self {
         let spans = &topic.spans;
         let age_ms = millis(own.age_in(retention));
-        let n_old = spans.n_older(age_ms, now_ms);
+        let mut n_old = spans.n_older(age_ms, now_ms);
+        if let Some(first) = first_passed_over
+            && !own.drops
+        {
+            n_old = n_old.min(spans.n_before(first));
+        }
         let is_surplus = |n_spans: &usize| {
             own.bytes.is_some_and(|limit| spans.end_bytes() - spans.bytes_before(*n_spans) >= limit)
         };
@@ -246,12 +255,14 @@ impl RetentionQueries<'_> {
         retention: &Retention,
         now_ms: u64,
     ) -> BTreeMap<TopicId, Expired> {
+        let passed_over = self.state.passed_over().first_recent(now_ms);
         let mut topics: Vec<_> = self
             .state
             .topics
             .iter()
             .map(|(id, topic)| {
-                Trimming::new(id, topic, self.settings(topic), floors, retention, now_ms)
+                let first = passed_over.get(&id).copied();
+                Trimming::new(id, topic, self.settings(topic), floors, first, retention, now_ms)
             })
             .collect();
         for group in self.state.groups.values() {
@@ -285,7 +296,7 @@ impl RetentionQueries<'_> {
             let is_kept = group.state.is_some() || group.name.as_str() == SENDER_GROUP;
             return if is_kept { None } else { Some(retention.idle_service) };
         }
-        group.name.owner().and(Some(ABANDONED_COPY_WAIT))
+        group.name.owner().is_some().then_some(ABANDONED_COPY_WAIT)
     }
 
     /// The ack floors that retention must respect. It leaves out the topics that drop unsettled events, and the events
