@@ -48,6 +48,9 @@ pub(super) struct Load {
     /// With `zipf`, the k-th of 10,000 keys receives 1/k as many events as the first.
     #[arg(long, value_name = "N|zipf", value_parser = Keys::parse)]
     keys: Option<Keys>,
+    /// Choose each event's ID, so that the node checks it for duplicates
+    #[arg(long)]
+    ids: bool,
 }
 
 impl Load {
@@ -90,6 +93,8 @@ struct Shared {
     keys: Keys,
     publisher: Publisher,
     began: Instant,
+    /// Tells its IDs from those of an earlier run on the same data.
+    run_id: u32,
     /// Events that publishers have claimed.
     n_taken: AtomicU64,
     n_stored: AtomicU64,
@@ -107,7 +112,11 @@ impl Shared {
     }
 
     fn sample(&self, number: u64) -> Sample {
-        Sample::now(self.keys.of_event(number), self.args.size as usize)
+        let mut sample = Sample::now(self.keys.of_event(number), self.args.size as usize);
+        if self.args.ids {
+            sample.id = Some(format!("{:x}-{number}", self.run_id));
+        }
+        sample
     }
 }
 
@@ -121,7 +130,9 @@ pub(super) async fn publish(
     let n_stored = AtomicU64::new(0);
     let began = Instant::now();
     let keys = args.keys();
-    let shared = Arc::new(Shared { args: args.clone(), keys, publisher, began, n_taken, n_stored });
+    let run_id = std::process::id();
+    let shared =
+        Arc::new(Shared { args: args.clone(), keys, publisher, began, run_id, n_taken, n_stored });
     let mut tasks = JoinSet::new();
     for _ in 0..args.publishers {
         if args.batch == 1 {

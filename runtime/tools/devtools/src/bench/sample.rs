@@ -12,8 +12,10 @@ const TIME_BYTES: usize = 8;
 const FAILING_PREFIX: &str = "failing-";
 
 /// A payload with its send time.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Sample {
+    /// `None` for a generated ID.
+    pub(super) id: Option<String>,
     sent: Duration,
     key: Key,
     size: usize,
@@ -42,12 +44,12 @@ fn now() -> Duration {
 impl Sample {
     /// Creates a sample with the current time.
     pub(super) fn now(key: u64, size: usize) -> Self {
-        Self { sent: now(), key: Key::Healthy(key), size }
+        Self { id: None, sent: now(), key: Key::Healthy(key), size }
     }
 
     /// An event for which handlers always fail. No other event has its key.
     pub(super) fn failing(key: u64, size: usize) -> Self {
-        Self { sent: now(), key: Key::Failing(key), size }
+        Self { id: None, sent: now(), key: Key::Failing(key), size }
     }
 
     pub(super) fn is_failing_key(key: &[u8]) -> bool {
@@ -74,6 +76,10 @@ impl Event for Sample {
         self.key
     }
 
+    fn chosen_id(&self) -> Option<&str> {
+        self.id.as_deref()
+    }
+
     fn encode(&self, target: &mut Vec<u8>) -> Result<(), EncodeError> {
         let n_before = target.len();
         target.extend_from_slice(&(self.sent.as_nanos() as u64).to_le_bytes());
@@ -86,7 +92,7 @@ impl Event for Sample {
             .split_first_chunk::<TIME_BYTES>()
             .ok_or_else(|| DecodeError::new("payload does not start with its time"))?;
         let sent = Duration::from_nanos(u64::from_le_bytes(*sent));
-        Ok(Self { sent, key: Key::Healthy(0), size: payload.len() })
+        Ok(Self { id: None, sent, key: Key::Healthy(0), size: payload.len() })
     }
 }
 
