@@ -10,6 +10,7 @@ use tidings_node_core::{Task, TaskResult};
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::Command;
 
+use crate::check::group_model::Place;
 use crate::fault::Fault;
 use crate::links::Admission;
 use crate::net::Shape;
@@ -115,6 +116,8 @@ pub(crate) enum ProcessEvent {
     Notify { worker: WorkerKey },
     /// The handler of a worker returns.
     Handled { worker: WorkerKey, run: u64 },
+    /// A handler call ends in a run with a late deploy.
+    LateHandled { worker: WorkerKey, run: u64, place: Place },
     /// A handler with steps goes on.
     Job { worker: WorkerKey, run: u64 },
     /// A handler with steps stops waiting for them.

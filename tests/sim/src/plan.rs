@@ -142,6 +142,8 @@ pub struct Plan {
     pub(crate) cancels: bool,
     /// Whether the instances stand for HTTP clients, which claim their running events.
     pub(crate) has_claims: bool,
+    /// When the only group declares its last event type. Publishers of such a run also reuse IDs for other keys.
+    pub(crate) late_deploy_us: Option<u64>,
     pub(crate) shortage: Option<Shortage>,
     /// Workers per group and node.
     pub(crate) n_workers: u32,
@@ -210,6 +212,9 @@ impl Plan {
         let plan = if has_shortage { plan.with_shortage(rng) } else { plan };
         let has_claims = seed % 1_000 >= 900 && plan.is_served() && !plan.is_steady;
         let plan = if has_claims { plan.with_claims(rng) } else { plan };
+        if (800..900).contains(&(seed % 1_000)) && !plan.has_restore() {
+            return plan.with_late_deploy(rng);
+        }
         // Tests and planted bugs name seeds from the first half of each thousand.
         if seed % 1_000 >= 500 && !plan.is_healing { plan.with_long_work(rng) } else { plan }
     }
@@ -224,6 +229,41 @@ impl Plan {
         self.handlers.kill = 0;
         self.shortage = None;
         // These runs also kill leaders, which the checks of disk faults do not expect.
+        self.without_disk_faults()
+    }
+
+    /// Gives the plan one stateless group on all machines, which declares a type in the middle of the run.
+    fn with_late_deploy(self, rng: &mut SimRng) -> Self {
+        let n_instances = self.n_instances.max(1);
+        let plan = Self {
+            late_deploy_us: Some(rng.between(self.load_us / 4, self.load_us / 10 * 9)),
+            n_instances,
+            groups: vec![(0..self.n_topics).collect()],
+            serving: vec![(0..self.n_stores + n_instances).collect()],
+            n_keys: rng.between(10, 150),
+            is_stateful: false,
+            has_entries: false,
+            asks: false,
+            is_healing: false,
+            workload: self.workload.for_late_deploy(),
+            // A catch-up delivers only the events that are still in their topics.
+            retention: Retention {
+                archive_after: self.retention.archive_after,
+                ..Retention::FOREVER
+            },
+            compacts: false,
+            shortage: None,
+            ..self
+        };
+        // A search that cannot read the log gives up, and counts its events as missed.
+        plan.without_disk_faults()
+    }
+
+    pub(crate) const fn deploys_late(&self) -> bool {
+        self.late_deploy_us.is_some()
+    }
+
+    fn without_disk_faults(mut self) -> Self {
         self.faults.retain(|(_, fault)| {
             matches!(
                 fault,
@@ -380,6 +420,7 @@ impl Plan {
             erases: matches!(seed % 10, 2 | 5),
             cancels: false,
             has_claims: false,
+            late_deploy_us: None,
             shortage: None,
             n_workers: rng.between(1, 3) as u32,
             handlers: Handlers::random(rng),
@@ -437,8 +478,11 @@ impl Plan {
         topic_id(self.n_topics + self.is_stateful as u32)
     }
 
-    /// The id of each group, with the ids of its topics.
+    /// The id of each group in the history, with the ids of its topics.
     pub(crate) fn subscriptions(&self) -> Vec<(u32, Vec<u32>)> {
+        if self.deploys_late() {
+            return Vec::new();
+        }
         let with_topics = |(group, reads): (u32, &Vec<u32>)| {
             let timers = self.has_state(GroupId::new(group)).then(|| self.timer_topic());
             (group, reads.iter().map(|topic| topic_id(*topic)).chain(timers).collect())
@@ -494,6 +538,7 @@ impl Plan {
             erases: false,
             cancels: false,
             has_claims: false,
+            late_deploy_us: None,
             shortage: None,
             n_workers: 2,
             handlers: Handlers::default(),

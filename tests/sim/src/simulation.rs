@@ -38,6 +38,8 @@ mod instances;
 
 mod jobs;
 
+mod late_deploy;
+
 mod members;
 
 mod nemesis;
@@ -102,6 +104,7 @@ use duplicates::ChosenIds;
 use erasures::Erasures;
 use gaps::StoredEvents;
 use instances::Instances;
+use late_deploy::LateDeploy;
 use scheduled::ScheduledEvents;
 use scheduling::Scheduling;
 use slow_disks::SlowDisks;
@@ -158,6 +161,7 @@ pub(crate) struct Simulation {
     jobs: Jobs,
     cancellations: Cancellations,
     claims: Claims,
+    late_deploy: LateDeploy,
     /// Groups that the operator has told to forget the new event type.
     forgetting: BTreeSet<GroupId>,
     /// Whether a wall clock has ever jumped.
@@ -236,6 +240,7 @@ impl Simulation {
             jobs: Jobs::default(),
             cancellations: Cancellations::default(),
             claims: Claims::default(),
+            late_deploy: LateDeploy::default(),
             forgetting: BTreeSet::new(),
             has_jumped: false,
             checkpoint: None,
@@ -374,6 +379,9 @@ impl Simulation {
             ProcessEvent::Join => self.join_groups(at),
             ProcessEvent::Notify { worker } => self.notify(at, worker),
             ProcessEvent::Handled { worker, run } => self.handled(at, worker, run),
+            ProcessEvent::LateHandled { worker, run, place } => {
+                self.end_late_handler(at, worker, run, place);
+            }
             ProcessEvent::Job { worker, run } => self.continue_job(at, worker, run),
             ProcessEvent::JobOverdue { worker, run } => self.job_overdue(at, worker, run),
             ProcessEvent::Interrupt { worker, run } => self.interrupt(at, worker, run),
@@ -433,6 +441,16 @@ impl Simulation {
     }
 
     pub(crate) fn record(&mut self, seen: HistoryEvent) {
+        let is_of_group = matches!(
+            seen,
+            HistoryEvent::Floor { .. }
+                | HistoryEvent::DeadLetter { .. }
+                | HistoryEvent::Removed { .. }
+                | HistoryEvent::Uncounted { .. }
+        );
+        if is_of_group && self.plan.deploys_late() {
+            return;
+        }
         self.follow(&seen);
         self.record.add(seen);
     }

@@ -20,6 +20,8 @@ counts! {
     unknown,
     /// Events that were published again, and whose answer said so.
     duplicates,
+    /// Events that were rejected, because they reused an ID for another key (I67).
+    rejected_ids,
     /// Scheduled events that were published.
     scheduled,
     /// Handler attempts that were started.
@@ -54,6 +56,10 @@ counts! {
     routed_by_type,
     /// Groups that had to forget an event type.
     forgotten_types,
+    /// Passed-over events that a late handler has got (I65, I66).
+    caught_up_events,
+    /// Passed-over events that became dead letters, because their keys had moved on (I65).
+    moved_on_events,
     /// Reads from disk of events that the leader had read before.
     reloads,
     /// Attempts that started while a group had more unsettled events than it may track (I29).

@@ -264,6 +264,18 @@ impl Workload {
         }
     }
 
+    /// All types and no limits, with the same bursts and pools.
+    pub(crate) fn for_late_deploy(&self) -> Self {
+        Self {
+            seed: self.seed,
+            burst_percent: self.burst_percent,
+            has_several_types: true,
+            payload_bytes: self.payload_bytes,
+            tracked_events: self.tracked_events,
+            ..Self::plain()
+        }
+    }
+
     /// A number below 100 that depends only on the run and the arguments.
     fn roll(&self, purpose: u64, number: u64) -> u64 {
         SimRng::new(self.seed ^ purpose << 56 ^ number.wrapping_mul(0x9E37_79B9)).below(100)

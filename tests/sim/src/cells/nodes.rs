@@ -8,6 +8,7 @@ use tidings_types::cell::CellSettings;
 use tidings_types::layout::cell_command::CellCommand;
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::version::ClusterVersion;
 use tokio::sync::watch;
 use tokio::time::timeout_at;
 
@@ -29,6 +30,7 @@ pub(super) fn install(sim: &Sim, cell: u16) {
         [(bank, vec![topic(TOPICS[0]), topic(TOPICS[1]), timers]), (mail, vec![topic(TOPICS[1])])];
     groups.rotate_left(usize::from(cell % 2));
     sim.with_cell(cell, |CellParts { cluster, env, ledger }| {
+        cluster.run_now(Command::RaiseVersion(ClusterVersion::NEWEST), env, ledger);
         for (name, topics) in groups {
             let types = DeclaredTypes::default();
             let start = GroupStart::Earliest;

@@ -133,6 +133,16 @@ fn claims_keep_all_invariants() {
     assert!(stats.granted_claims > 20 && stats.claims > stats.granted_claims + 20, "{stats:?}");
 }
 
+/// A late deploy must keep all invariants, and both fates of a passed-over event must occur.
+#[test]
+#[ignore = "slow"]
+fn late_deploys_keep_all_invariants() {
+    let mut stats = run_all(1, 800..820);
+    stats += run_all(3, 800..810);
+    assert!(stats.caught_up_events > 50 && stats.moved_on_events > 50, "{stats:?}");
+    assert!(stats.rejected_ids > 50, "{stats:?}");
+}
+
 /// A seed must repeat a run exactly, including trace and history; otherwise a failure could not be
 /// reproduced. Another seed must give another run.
 #[test]

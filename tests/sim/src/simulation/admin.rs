@@ -46,31 +46,28 @@ pub(crate) struct Admin {
     groups: Vec<GroupId>,
 }
 
+/// Creates the group with this number, or adds types to it.
+pub(crate) fn create_group(plan: &Plan, number: usize, types: &[EventType]) -> Command {
+    let name = group_name(number);
+    let reads = plan.groups.get(number).into_iter().flatten();
+    let mut topics: Vec<_> = reads.map(|&topic| topic_name(topic)).collect();
+    let filters = topics.iter().flat_map(|topic| types.iter().map(|kind| kind.filter(topic)));
+    let types = DeclaredTypes::Add(filters.collect());
+    if plan.is_stateful && number == 0 {
+        topics.extend(name.timer_topic().ok());
+    }
+    Command::CreateGroup { name, topics, start: GroupStart::Earliest, types, credential: None }
+}
+
 impl Admin {
     /// Starts with the creation of all credentials, topics and groups.
     pub(crate) fn new(plan: &Plan) -> Self {
         let names: Vec<TopicName> = (0..plan.n_topics).map(topic_name).collect();
         let topics =
             names.iter().map(|name| Command::CreateTopic { name: name.clone(), creator: None });
-        let groups = plan.groups.iter().enumerate().map(|(number, reads)| {
-            let name = group_name(number);
-            let timers = name.timer_topic().ok().filter(|_| plan.is_stateful && number == 0);
-            let topics = reads.iter().map(|topic| topic_name(*topic)).chain(timers).collect();
-            Command::CreateGroup {
-                name,
-                topics,
-                start: GroupStart::Earliest,
-                types: DeclaredTypes::Add(
-                    reads
-                        .iter()
-                        .flat_map(|&topic| {
-                            EventType::DECLARED.map(|it| it.filter(&topic_name(topic)))
-                        })
-                        .collect(),
-                ),
-                credential: None,
-            }
-        });
+        let mut types = EventType::DECLARED.to_vec();
+        types.retain(|&kind| kind != EventType::Added || !plan.deploys_late());
+        let groups = (0..plan.groups.len()).map(|number| create_group(plan, number, &types));
         let machines = plan.n_stores..plan.n_stores + plan.n_instances;
         let credentials = machines.map(|at| create_credential(plan, at, 0));
         let private = (plan.forbidden_percent > 0).then(|| Command::CreateTopic {
@@ -146,6 +143,7 @@ impl Simulation {
         self.operate_cancellations();
         self.operate_claims();
         self.operate_recoveries();
+        self.operate_late_deploy();
         if let Some((at, start, _)) = self.admin.in_flight
             && self.node(at).start == start
         {
@@ -260,7 +258,7 @@ impl Simulation {
             {
                 self.fail(format!("a cancellation is refused: {refused}"));
             }
-            Ok(CommandReply::Group(group, _)) => {
+            Ok(CommandReply::Group(group, _)) if !self.admin.groups.contains(&group) => {
                 self.admin.groups.push(group);
                 (0..self.nodes.len()).for_each(|at| self.schedule(at, 0, ProcessEvent::Join));
             }

@@ -2,6 +2,9 @@
 //!
 //! Each such event must be stored once, and every answer must name its one position. The history has
 //! each event once and without a result, because its checker expects consecutive offsets for a call.
+//!
+//! I67: an event with a stored ID and another key must be rejected. It is not in the history, so the checker would take
+//! it for made up if it were stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +12,7 @@ use std::sync::Arc;
 use tidings_core::error::BatchResult;
 use tidings_core::stored::StoredEvent;
 use tidings_core::{Input, PublishedBatch};
-use tidings_types::duplicate::DuplicateCheck;
+use tidings_types::duplicate::{Duplicate, DuplicateCheck};
 use tidings_types::effect::OffsetRange;
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
@@ -32,6 +35,8 @@ pub(crate) struct ChosenIds {
     offsets: BTreeMap<u64, Option<u64>>,
     /// Events with an answer that did not say `duplicate`.
     answered_as_new: BTreeSet<u64>,
+    /// The events that have the ID of another event.
+    reusing: BTreeSet<u64>,
     open: Vec<OpenRequest>,
 }
 
@@ -48,9 +53,30 @@ impl Simulation {
     pub(crate) fn publish_with_ids(&mut self, at: usize, topic: TopicId) -> Option<()> {
         let events: Vec<_> =
             (0..self.rng.between(1, 6)).map(|_| self.new_or_repeated(topic)).collect();
+        self.send_with_ids(at, topic, events, None)
+    }
+
+    /// Publishes an event that has the ID and the type of a stored event, and another key.
+    pub(crate) fn reuse_id(&mut self, at: usize, topic: TopicId) -> Option<()> {
+        let (original, key) = self.rng.pick(self.chosen_ids.published.get(&topic)?)?;
+        self.chosen_ids.offsets.get(&original).copied().flatten()?;
+        let event = self.calls.event();
+        self.chosen_ids.reusing.insert(event);
+        self.send_with_ids(at, topic, vec![(event, key + 1)], Some(original))
+    }
+
+    /// Publishes events, each a number and a key. With an `original`, they get its ID and its type.
+    fn send_with_ids(
+        &mut self,
+        at: usize,
+        topic: TopicId,
+        events: Vec<(u64, u64)>,
+        original: Option<u64>,
+    ) -> Option<()> {
         let parts = events.iter().map(|&(event, key)| {
+            let named = original.unwrap_or(event);
             let content = payload::encode(event, key, (event % 50) as usize);
-            (format!("event-{event}"), self.plan.workload.event_type(event), key_text(key), content)
+            (format!("event-{named}"), self.plan.workload.event_type(named), key_text(key), content)
         });
         let parts: Vec<_> = parts.collect();
         let request = parts.iter().map(|(id, kind, key, payload)| {
@@ -110,6 +136,13 @@ impl Simulation {
         let Ok(stored) = &batch.result else { return };
         for (event, idx) in ended.into_iter().flat_map(|it| it.events.into_iter().zip(it.idx..)) {
             let StoredEvent { position, is_duplicate } = stored.event(idx);
+            if self.chosen_ids.reusing.contains(&event) {
+                self.stats.rejected_ids += 1;
+                if position.offset.get() != Duplicate::ID_IN_USE {
+                    self.fail(format!("I67: event {event} reuses an ID, and gets {position}"));
+                }
+                continue;
+            }
             self.stats.duplicates += u64::from(is_duplicate);
             let offset = self.chosen_ids.offsets.get(&event).copied().flatten();
             if offset != Some(position.offset.get()) {

@@ -81,7 +81,8 @@ impl Simulation {
     /// From time to time, erases the oldest events of a key in some topics, as far as all groups have settled them.
     pub(crate) fn operate_erasures(&mut self) {
         let may_erase = self.plan.erases && !self.is_calm && self.admin.is_idle();
-        if !may_erase || self.rng.below(TURNS_PER_ERASURE) != 0 {
+        // This operator holds no keys, so a catch-up could unsettle an event that it is about to erase.
+        if !may_erase || self.late_deploy.has_begun() || self.rng.below(TURNS_PER_ERASURE) != 0 {
             return;
         }
         let key = KeyDigest::of(key_text(self.rng.below(self.plan.n_keys)).as_bytes());

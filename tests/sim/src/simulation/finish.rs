@@ -30,7 +30,7 @@ impl Simulation {
     /// Ends the run if all work is done. Otherwise checks again later, up to a time limit.
     pub(crate) fn check_finished(&mut self) {
         let is_closing = self.instances.is_closing;
-        if !is_closing {
+        if !is_closing && !self.plan.deploys_late() {
             self.forget_unhandled_type();
         }
         let unfinished = if self.may_fork { self.unsettled_fork() } else { self.unfinished() };
@@ -121,6 +121,7 @@ impl Simulation {
         }
         let waiting = self.unpublished().or_else(|| self.unfired()).or_else(|| self.unwiped());
         let waiting = waiting.or_else(|| self.asking.model.unfinished());
+        let waiting = waiting.or_else(|| self.undeployed(leader));
         let waiting = waiting.or_else(|| self.undelivered(leader));
         let waiting = waiting.or_else(|| self.unrepaired_archive());
         waiting.or_else(|| self.unswept(leader)).or_else(|| self.unclosed(leader))
@@ -213,6 +214,10 @@ impl Simulation {
                 self.check_rows(at);
                 self.require(self.check_asks_are_gone(at));
             }
+        }
+        if self.plan.deploys_late() {
+            let checked = self.check_caught_up();
+            self.require(checked);
         }
         self.record(HistoryEvent::End);
         self.is_done = true;
@@ -345,7 +350,7 @@ impl Simulation {
 }
 
 /// The dead letters of a group in the store, which must have the totals that the state machine knows.
-fn dead_letters(
+pub(super) fn dead_letters(
     replica: &Replica,
     group: &GroupView,
 ) -> Result<Vec<DeadLetterRow>, Box<dyn std::error::Error>> {

@@ -26,6 +26,8 @@ impl Simulation {
         let command = match self.rng.below(6) {
             0 => Command::SetPaused { group, is_paused: true },
             1..4 => Command::SetPaused { group, is_paused: false },
+            // The checks of a late deploy expect that only the leader decides about a key that has moved on.
+            _ if self.plan.deploys_late() => return,
             _ => {
                 let Some(replica) = self.leading_replica() else { return };
                 let failing: Vec<_> =

@@ -20,7 +20,11 @@ const WAITING_TIME: Duration = Duration::from_millis(400);
 impl Simulation {
     /// The version that the current process of a node runs.
     pub(crate) fn version(&self, at: usize) -> Version {
-        self.plan.workload.version(at, self.node(at).start)
+        let start = self.node(at).start;
+        if self.plan.deploys_late() {
+            return self.late_deploy.version(at, start);
+        }
+        self.plan.workload.version(at, start)
     }
 
     /// Whether a process has a handler for an event. It must not get an event of a declared type that

@@ -168,6 +168,9 @@ impl Simulation {
         if self.plan.erases {
             self.erasures.remember(accepted);
         }
+        if self.plan.deploys_late() {
+            self.late_deploy.remember(accepted);
+        }
         self.remember_events(accepted.offset_range, &accepted.records);
         self.record(HistoryEvent::Placed { node: node.get(), topic, first, events });
     }
@@ -175,6 +178,15 @@ impl Simulation {
     /// Records events that a replica has settled. There is no redrive in the simulation, so a replica must settle each
     /// event only once.
     fn settled(&mut self, at: usize, group: u32, topic: u32, offsets: Range<u64>, is_dead: bool) {
+        if self.plan.deploys_late() {
+            for offset in offsets {
+                let place = Place { topic, offset };
+                self.settled.insert((group, topic, offset));
+                self.erasures.dead.extend(is_dead.then_some(place));
+                self.late_deploy.settle(place, is_dead);
+            }
+            return;
+        }
         let id = self.id(at);
         let Some(store) = self.node_mut(at).store_mut() else { return };
         let is_repeated = |offset: &u64| !store.settled.insert((group, topic, *offset));

@@ -82,6 +82,10 @@ impl Simulation {
         if lacks_groups && self.plan.retention != Retention::FOREVER {
             return self.call_later();
         }
+        // The first cluster version neither catches up nor rejects a reused ID.
+        if self.plan.deploys_late() && !self.has_newest_cluster_version() {
+            return self.call_later();
+        }
         let running = (0..self.nodes.len()).filter(|&at| {
             let node = self.node(at);
             node.running.is_some() && node.suspended_until <= self.now_us
@@ -106,6 +110,9 @@ impl Simulation {
         }
         if self.plan.chosen_ids_percent > 0 && self.rng.percent(self.plan.chosen_ids_percent) {
             self.publish_with_ids(at, topic);
+        }
+        if self.plan.deploys_late() && self.rng.percent(10) {
+            self.reuse_id(at, topic);
         }
         // Sometimes another call follows at once and joins the batch.
         if self.rng.percent(15) {

@@ -14,6 +14,9 @@ const RETRY_US: u64 = 200 * MS;
 impl Simulation {
     /// Lets each service request once to join its group, as soon as the group exists.
     pub(crate) fn join_groups(&mut self, at: usize) {
+        if self.plan.deploys_late() && !self.choose_version(at) {
+            return;
+        }
         let groups = self.admin.groups().iter().zip(self.plan.serves(at));
         let served: Vec<GroupId> =
             groups.filter(|(_, serves)| *serves).map(|(group, _)| *group).collect();

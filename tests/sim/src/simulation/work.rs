@@ -77,6 +77,7 @@ impl Simulation {
         report.into_iter().for_each(|report| self.send_report(at, key, report));
         match next {
             Some(next) if next.given_up.is_some() => self.react(at, key, &next),
+            Some(next) if self.plan.deploys_late() => self.start_late_handler(at, key, &next),
             Some(next) if !self.has_handler(at, key.group, &next) => self.ignore(at, key, &next),
             Some(next) if self.is_job(key.group, &next) => {
                 self.record_start(at, key, &next);
