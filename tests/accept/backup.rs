@@ -262,6 +262,44 @@ fn a_restore_keeps_later_erasures_and_revocations_in_force() {
     assert_contains(&new.printed("status"), &known);
 }
 
+/// The backup has three passed-over events. Ann is erased after it, and Eve's key has moved on.
+#[test]
+#[ignore = "acceptance"]
+fn a_handler_that_is_deployed_after_a_restore_gets_the_earlier_events() {
+    let post = |node: &Node, path: &str, body: Value| -> Value {
+        let path = format!("/v1/services/worker/{path}");
+        node.post(&path, "application/json", body.to_string()).unwrap().json().unwrap()
+    };
+    let handle_next = |node: &Node, types: &[&str]| {
+        let handlers: Value =
+            types.iter().map(|kind| json!({"topic": "t", "type": kind})).collect();
+        let grant = post(node, "lease", json!({"plan": {"handlers": handlers}, "wait_ms": 30_000}));
+        let event = &grant["events"][0];
+        post(node, "report", json!({"outcomes": [{"token": event["token"], "outcome": "ack"}]}));
+        becomes(PATIENCE, json!(0), || node.run("service show worker")["lag"].take());
+        event["key"].clone()
+    };
+    let mut old = Node::started(tidings("serve"));
+    let mut new = Node::new();
+    let backups = old.folder.join("backups");
+    old.run("topic create t");
+    let events = [("ann", "new.v1"), ("bob", "new.v1"), ("eve", "new.v1"), ("eve", "old.v1")];
+    old.post_events("t", events.map(|(key, kind)| json!({"type": kind, "key": key, "data": 0})))
+        .unwrap();
+    assert_eq!(handle_next(&old, &["old.v1"]), "eve");
+    old.command("backup").arg(&backups).text();
+    old.run("erase --topic t --key ann");
+    old.command("backup").arg(&backups).text();
+    old.stop();
+
+    tidings("backup restore --backup 1 --data").arg(&new.data).arg(&backups).text();
+    new.start(tidings("serve"));
+    assert_eq!(handle_next(&new, &["old.v1", "new.v1"]), "bob");
+    let dead = new.list("dead ls worker");
+    assert_eq!(Vec::from_iter(dead.iter().map(|dead| &dead["reason"])), ["waited_too_long"]);
+    assert!(!new.printed("status").contains("missed"));
+}
+
 /// One reader has seen only events that the backup has. The other reader has seen 100 more.
 #[test]
 #[ignore = "acceptance"]

@@ -63,6 +63,7 @@ fn run(seed: u64, coverage: &mut Coverage) {
         checks::check_results(cluster, model).await;
 
         chores::survive_two_crashes(cluster).await;
+        chores::deploy_handler_late(cluster).await;
         chores::fill_disks(cluster).await;
         chores::lose_archive_in_power_failure(cluster).await;
         chores::propose_deployment_commands(cluster).await;

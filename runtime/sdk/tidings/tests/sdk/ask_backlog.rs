@@ -136,7 +136,7 @@ mod slow {
     #[ignore = "slow"]
     async fn cells_that_ask_each_other_drain_their_backlogs() {
         let nodes = [TestNode::start(|| Bank).await, TestNode::start(|| Bank).await];
-        let cell = join_as_cells(&nodes, "bank").await;
+        let cell = join_as_cells(nodes.each_ref(), "bank").await;
         let owner = |key: u32| &nodes[usize::from(cell.partition_of(key.to_string().as_bytes()))];
         // The replies show that both cells run.
         for payee in [N_ACCOUNTS, N_ACCOUNTS + 1] {

@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "a test's helper may panic")]
 
 mod broker;
+mod catch_up;
 
 use std::future::pending;
 use std::sync::Arc;
@@ -213,7 +214,7 @@ fn spawn_link(leader: &TestNode, broker: Arc<MemoryBroker>) -> JoinHandle<()> {
 }
 
 /// Turns two lone nodes into cells that share a topic. Each owns the partition with its index.
-pub(crate) async fn join_as_cells(nodes: &[TestNode; 2], topic: &str) -> Cell {
+pub(crate) async fn join_as_cells(nodes: [&TestNode; 2], topic: &str) -> Cell {
     let clock = nodes[0].handle().clone();
     let broker = Arc::new(MemoryBroker::new(settings(1).cell, move || clock.wall_ms()));
     for (number, node) in (1..).zip(nodes) {
@@ -583,7 +584,7 @@ async fn cells_together_keep_a_rate_limit() {
     }
 
     let nodes = [TestNode::start(|| Limited).await, TestNode::start(|| Limited).await];
-    join_as_cells(&nodes, JOBS).await;
+    join_as_cells(nodes.each_ref(), JOBS).await;
     for number in 0..100 {
         nodes[0].publish(job(&number.to_string(), 0)).await;
     }

@@ -4,12 +4,10 @@ use futures_util::future::join4;
 use serde_json::{Value, json};
 use tidings_log::Disk;
 use tidings_types::cell::{Cell, CellSettings, Partitioner};
-use tidings_types::layout::catch_up::CatchUpChange;
 use tidings_types::layout::cell_command::CellCommand;
 use tidings_types::layout::command::Command;
 use tidings_types::memory_scale::MemoryScale;
 use tidings_types::name::TopicName;
-use tidings_types::offset::LogIndex;
 use tidings_types::version::ClusterVersion;
 
 use super::cluster::{Cluster, NODES, items};
@@ -96,6 +94,22 @@ pub(super) async fn survive_two_crashes(cluster: &Cluster) {
     }
 }
 
+/// A service passes over an event, and its next version gets it.
+pub(super) async fn deploy_handler_late(cluster: &Cluster) {
+    create_topic_with_event(cluster, "early").await;
+    let lease = async |client: &str, kind: &str, wait_ms: u64| {
+        let plan = json!({"handlers": [{"topic": "early", "type": kind}]});
+        let request = json!({"client": {"id": client}, "plan": plan, "wait_ms": wait_ms});
+        cluster.ok("POST /v1/services/late/lease", request).await
+    };
+    assert_eq!(lease("old", "b.v1", 2_000).await["events"], json!([]));
+    cluster.poll("/v1/services/late", |service| service["lag"] == 0).await;
+    let grant = lease("new", "a.v1", 20_000).await;
+    assert_eq!(grant["events"][0]["id"], "first", "{grant}");
+    let outcome = json!({"token": grant["events"][0]["token"], "outcome": "ack"});
+    cluster.ok("POST /v1/services/late/report", json!({"outcomes": [outcome]})).await;
+}
+
 /// Publishers get backpressure while the disks are full, and recover afterwards.
 pub(super) async fn fill_disks(cluster: &Cluster) {
     create_topic_with_event(cluster, "filler").await;
@@ -139,9 +153,6 @@ pub(super) async fn lose_archive_in_power_failure(cluster: &Cluster) {
 pub(super) async fn propose_deployment_commands(cluster: &Cluster) {
     let leader = cluster.leader().await;
     leader.run(Command::RaiseVersion(ClusterVersion::NEWEST)).await.unwrap();
-    let group = leader.read_state(|state| state.groups().ids().next()).await.unwrap().unwrap();
-    let change = CatchUpChange::Finish { read_at: LogIndex::ZERO, found: Vec::new() };
-    leader.run(Command::CatchUp { group, change }).await.unwrap();
     leader.run(Command::LoadAsks { rows: Vec::new() }).await.unwrap();
     leader.run(Command::SetMemoryScale(MemoryScale::of_budget(512 << 20))).await.unwrap();
     let cell =

@@ -91,7 +91,7 @@ async fn only_a_new_service_must_name_its_start() {
 #[tokio::test(start_paused = true)]
 async fn a_reset_must_accept_the_gap_of_moved_keys() {
     let nodes = [TestNode::start(|| Original {}).await, TestNode::start(|| Original {}).await];
-    let cell = crate::cells::join_as_cells(&nodes, "sales").await;
+    let cell = crate::cells::join_as_cells(nodes.each_ref(), "sales").await;
     let partition = cell.partition_of(b"ada");
     let old = &nodes[usize::from(partition)];
     let new = &nodes[usize::from(1 - partition)];

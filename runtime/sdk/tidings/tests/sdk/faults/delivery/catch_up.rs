@@ -1,6 +1,9 @@
 //! A handler that is deployed after its publisher must get the events that its service has passed over.
 
-use tidings::api::{ProblemInfo, ProblemKind};
+use tidings::api::{EraseRequest, ProblemInfo, ProblemKind};
+use tidings_admin::SeekTo;
+use tidings_types::filter::EventFilter;
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::name::{GroupName, TopicName};
 
 use super::*;
@@ -10,6 +13,13 @@ version!(New, |plan| plan.on(Jobs::one::<Job>).on(Jobs::one::<NewType>));
 /// Replaces the program of a standalone node.
 async fn deploy<P: Version>(node: TestNode, calls: &Calls) -> TestNode {
     calls.service::<P>().start_on(node.stop().await).await
+}
+
+/// Restarts a node without its service, and waits until the service's member is removed.
+async fn stop_service(node: TestNode) -> TestNode {
+    let node = TestNode::builder().start_on(node.stop().await).await;
+    sleep(30.secs()).await;
+    node
 }
 
 /// Publishes one event, and waits until the service has settled it.
@@ -87,6 +97,35 @@ async fn older_events_appear_in_the_status_and_its_seek_delivers_only_them() {
     assert!(missed(&node).await.is_none());
 }
 
+/// The new version declares its type and dies, so the search does not begin.
+#[tokio::test(start_paused = true)]
+async fn a_catch_up_that_takes_long_appears_in_the_status() {
+    let calls = Calls::default();
+    let node = calls.service::<Plain>().start().await;
+    settle::<NewType>(&node, "early", 0).await;
+    let filter = EventFilter::new("jobs".parse().unwrap(), NewType::TYPE);
+    let declare = Command::CreateGroup {
+        name: GroupName::new(GROUP).unwrap(),
+        topics: vec![TopicName::new("jobs").unwrap()],
+        start: GroupStart::Earliest,
+        types: DeclaredTypes::Add(vec![filter].into()),
+        credential: None,
+    };
+    node.core().command(declare).await.unwrap();
+    let titles = async |node: &TestNode| {
+        let problems = node.admin().health().status().await.unwrap().problems;
+        let behind = problems.into_iter().filter(|problem| problem.kind == ProblemKind::Behind);
+        Vec::from_iter(behind.map(|problem| problem.title))
+    };
+    assert_eq!(titles(&node).await.len(), 0);
+    sleep(11.secs()).await;
+    assert_eq!(titles(&node).await, ["jobs waits for 1 earlier event"]);
+
+    let node = deploy::<New>(node, &calls).await;
+    assert_eq!(done(&node, &calls).await, ["early0"]);
+    assert_eq!(titles(&node).await.len(), 0);
+}
+
 #[tokio::test(start_paused = true)]
 async fn events_that_were_ignored_on_purpose_stay_settled() {
     version!(Ignores, |plan| plan.on(Jobs::one::<Job>).ignore(NewType::TYPE));
@@ -123,6 +162,97 @@ async fn the_rollback_of_a_standalone_node_keeps_the_pending_events() {
     assert!(status.problems.iter().any(|problem| problem.kind == ProblemKind::NoHandler));
     let node = deploy::<New>(node, &calls).await;
     assert_eq!(done(&node, &calls).await.len(), 10);
+}
+
+/// Without the erasure, one event would be delivered, and the other would become a dead letter.
+#[tokio::test(start_paused = true)]
+async fn an_erased_event_is_neither_delivered_nor_dead_nor_missed() {
+    let calls = Calls::default();
+    let node = calls.service::<Plain>().start().await;
+    settle::<NewType>(&node, "erased", 0).await;
+    settle::<Job>(&node, "erased", 1).await;
+    settle::<NewType>(&node, "kept", 0).await;
+    settle::<NewType>(&node, "erased", 2).await;
+    let request = EraseRequest {
+        keys: vec!["erased".to_owned()],
+        topics: Some(vec!["jobs".to_owned()]),
+        ..EraseRequest::default()
+    };
+    assert!(node.admin().erasures().erase(request, None).await.unwrap().id.is_some());
+    settle::<Job>(&node, "erased", 3).await;
+
+    let node = deploy::<New>(node, &calls).await;
+    assert_eq!(done(&node, &calls).await, ["erased1", "erased3", "kept0"]);
+    assert_eq!(node.dead_letters().await.len(), 0);
+    assert!(missed(&node).await.is_none());
+}
+
+/// The old version handles its own event again after a seek to the start, and passes over the other again.
+#[tokio::test(start_paused = true)]
+async fn a_seek_before_the_deploy_neither_loses_nor_repeats_a_passed_over_event() {
+    for (to, expected) in [
+        (SeekTo::Start, &["handled0", "handled0", "passed0"][..]),
+        (SeekTo::End, &["handled0", "passed0"]),
+    ] {
+        let calls = Calls::default();
+        let node = calls.service::<Plain>().start().await;
+        settle::<NewType>(&node, "passed", 0).await;
+        settle::<Job>(&node, "handled", 0).await;
+        let service = GroupName::new(GROUP).unwrap();
+        let topic = TopicName::new("jobs").unwrap();
+        node.admin().seeks().seek(&service, &topic, to, false).await.unwrap();
+        node.wait_until_settled(GROUP).await;
+        let node = deploy::<New>(node, &calls).await;
+        assert_eq!(done(&node, &calls).await, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renamed_service_catches_up_under_its_new_name() {
+    struct Former;
+
+    impl Service for Former {
+        const NAME: &'static str = "former";
+
+        fn plan(plan: Plan<Self>) -> Plan<Self> {
+            plan.on(Self::job)
+        }
+    }
+
+    impl Former {
+        async fn job(&mut self, _: Job, _: &mut Cx) -> Handled {
+            Ok(())
+        }
+    }
+
+    let node = TestNode::start(|| Former).await;
+    publish::<Job>(&node, one_key("handled", 1, 0)).await;
+    publish::<NewType>(&node, one_key("passed", 1, 0)).await;
+    node.wait_until_settled(Former::NAME).await;
+    let node = stop_service(node).await;
+    let [old, new] = [Former::NAME, GROUP].map(|name| GroupName::new(name).unwrap());
+    node.admin().groups().rename(&old, new).await.unwrap();
+    let calls = Calls::default();
+    assert_eq!(done(&deploy::<New>(node, &calls).await, &calls).await, ["passed0"]);
+}
+
+/// The new topic uses the offsets of the passed-over events again.
+#[tokio::test(start_paused = true)]
+async fn a_topic_that_is_created_again_has_no_passed_over_events() {
+    let calls = Calls::default();
+    let node = calls.service::<Plain>().start().await;
+    settle::<NewType>(&node, "removed", 0).await;
+    settle::<NewType>(&node, "removed", 1).await;
+    let node = stop_service(node).await;
+    let topic = TopicName::new("jobs").unwrap();
+    let service = GroupName::new(GROUP).unwrap();
+    node.admin().groups().unsubscribe(&service, &topic, false).await.unwrap();
+    node.admin().topics().remove(&topic, false).await.unwrap();
+
+    let node = deploy::<New>(node, &calls).await;
+    settle::<NewType>(&node, "new", 0).await;
+    assert_eq!(done(&node, &calls).await, ["new0"]);
+    assert!(missed(&node).await.is_none());
 }
 
 /// A stateful service that records its events. Only its second version handles `NewType`.
