@@ -15,6 +15,9 @@ pub const ERASURE_KEYS_MAX: usize = 1_000;
 pub const ALL_ERASURES_BYTES_MAX: usize = 3 << 19;
 /// Replaces the error texts in memory that may quote an erased event.
 pub const ERASED_TEXT: &str = "(text removed by an erasure; see the log lines)";
+/// The event type of a report about a rejected row or message. The field `topic` of its payload names the topic that the
+/// original was meant for.
+pub const REPORT_TYPE: &str = "tidings.message_refused.v1";
 /// Begins the key of a bridge's report about a message whose own key cannot be read. The position of the message
 /// follows. No erasure can tell whose data such a report has, so each one says that it remains.
 pub const UNKNOWN_KEY_PREFIX: &str = "unknown-key:";

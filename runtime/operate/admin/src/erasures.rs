@@ -11,6 +11,8 @@ pub(crate) mod eraser;
 
 mod search;
 
+mod reports;
+
 mod rows;
 
 mod steps;

@@ -198,7 +198,7 @@ impl Eraser {
         if cell == self.admin.node.cell_number() {
             let mut own = Self::new(Arc::clone(&self.admin), request, Asker::OtherCell).await?;
             own.n_searched = Arc::clone(&self.n_searched);
-            return Arc::new(own).run_steps().await;
+            return own.run_steps().await;
         }
         let mut audit = self.asker.audit();
         let mut n_counted = 0;

@@ -24,6 +24,7 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Who has asked for an erasure.
+#[derive(Clone)]
 pub(crate) enum Asker {
     /// With the record of the request, for the audit topics of other cells.
     Operator(Option<Box<AuditRecord>>),
@@ -63,12 +64,11 @@ impl Eraser {
         asker: Asker,
     ) -> Result<Self, EraseError> {
         let (term, state) = leader_state(&admin).await?;
-        let bridges = admin.reports.node().bridges;
         let unknown = match asker {
             Asker::Operator(_) => UnknownNames::Refused,
             Asker::OtherCell => UnknownNames::Ignored,
         };
-        let scope = scope_of(&request, &state, &bridges, unknown)?;
+        let scope = scope_of(&request, &state, unknown)?;
         Ok(Self {
             admin,
             request: Arc::new(request),
@@ -78,6 +78,19 @@ impl Eraser {
             term,
             n_searched: Arc::default(),
         })
+    }
+
+    /// The same erasure with another scope, and without its counts so far.
+    pub(super) fn with_scope(&self, scope: ErasureScope) -> Self {
+        Self {
+            admin: Arc::clone(&self.admin),
+            request: Arc::clone(&self.request),
+            asker: self.asker.clone(),
+            scope,
+            tally: Mutex::default(),
+            term: self.term,
+            n_searched: Arc::clone(&self.n_searched),
+        }
     }
 
     /// The current state.

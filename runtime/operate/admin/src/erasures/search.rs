@@ -151,7 +151,7 @@ impl Eraser {
     }
 
     /// Calls `each` for each event in these ranges.
-    async fn scan_all(
+    pub(super) async fn scan_all(
         &self,
         topic: TopicId,
         mut ranges: &[Range<Offset>],

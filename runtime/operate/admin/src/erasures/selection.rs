@@ -2,15 +2,15 @@
 //!
 //! The scope has only topics. A stateful group is selected if the scope has its timer topic.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use tidings_api::{BridgeInfo, EraseRequest};
+use tidings_api::EraseRequest;
 use tidings_state_machine::{GroupView, StateMachine};
 use tidings_types::credential::TopicPattern;
 use tidings_types::erasure::{ERASURE_KEYS_MAX, ErasureScope, KeyDigest};
 use tidings_types::id::TopicId;
 use tidings_types::limits::KEY_BYTES_MAX;
-use tidings_types::name::{GroupName, service_of};
+use tidings_types::name::service_of;
 
 use crate::admin::first_and_count;
 use crate::error::{EraseError, FindError};
@@ -32,7 +32,6 @@ pub(super) enum UnknownNames {
 pub(super) fn scope_of(
     request: &EraseRequest,
     state: &StateMachine,
-    bridges: &BTreeMap<GroupName, BridgeInfo>,
     unknown: UnknownNames,
 ) -> Result<ErasureScope, EraseError> {
     if !(1..=ERASURE_KEYS_MAX).contains(&request.keys.len()) {
@@ -60,7 +59,6 @@ pub(super) fn scope_of(
     let dead_letter_topic =
         |&topic: &TopicId| state.topic_id(&state.topic_name(topic)?.dead_letter_topic()?);
     topics.append(&mut topics.iter().filter_map(dead_letter_topic).collect());
-    topics.append(&mut refusal_topics(&topics, state, bridges));
     Ok(ErasureScope { keys, topics: Some(topics) })
 }
 
@@ -81,23 +79,6 @@ fn candidates(names: BTreeSet<String>) -> String {
         1..=CANDIDATES_MAX => first.join(", "),
         _ => format!("{} and {} more", first.join(", "), n_all - CANDIDATES_MAX),
     }
-}
-
-/// The topics with the reports about rows and messages that may have been meant for the selected topics. That
-/// includes the reports of each bridge that is no longer configured, because its topics are unknown.
-fn refusal_topics(
-    selected: &BTreeSet<TopicId>,
-    state: &StateMachine,
-    bridges: &BTreeMap<GroupName, BridgeInfo>,
-) -> BTreeSet<TopicId> {
-    let feeds_selected = |bridge: &BridgeInfo| {
-        let mut names = selected.iter().filter_map(|&topic| state.topic_name(topic));
-        names.any(|name| bridge.topics.iter().any(|pattern| matches(pattern, name.shown())))
-    };
-    let is_concerned = |group: &str| bridges.get(group).is_none_or(feeds_selected);
-    let topics =
-        state.topics().all().filter(|it| it.name.refusing_bridge().is_some_and(is_concerned));
-    topics.map(|topic| topic.id).collect()
 }
 
 /// The groups whose state is erased.
@@ -164,7 +145,7 @@ fn select<T>(
     }
 }
 
-fn matches(pattern: &str, name: &str) -> bool {
+pub(super) fn matches(pattern: &str, name: &str) -> bool {
     pattern == name || TopicPattern::text_includes(pattern, name)
 }
 

@@ -51,7 +51,12 @@ const NAMED_MAX: usize = 5;
 type Cut = (Box<StateMachine>, KeyHold);
 
 impl Eraser {
-    pub(super) async fn run_steps(self: &Arc<Self>) -> Result<EraseInfo, EraseError> {
+    pub(super) async fn run_steps(&self) -> Result<EraseInfo, EraseError> {
+        let scope = self.scope_with_reports().await?;
+        Arc::new(self.with_scope(scope)).run_in_scope().await
+    }
+
+    async fn run_in_scope(self: &Arc<Self>) -> Result<EraseInfo, EraseError> {
         let state = self.state().await?;
         state.erasures().check_capacity(&self.scope).map_err(|it| FindError::Command(it.into()))?;
         if !self.request.dry_run {

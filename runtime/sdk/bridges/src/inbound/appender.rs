@@ -213,7 +213,8 @@ impl<'a> Appender<'a> {
         let mut id = [0; ID_BYTES];
         let time_ms = self.node.wall_ms();
         let topic = publisher.topic(&self.bridge.refused_topic()).await?;
-        let report = refusal::report(position, reason, fields).to_string();
+        let report =
+            refusal::report(position, &self.bridge.config.topic, reason, fields).to_string();
         let event = refusal::event(publisher.new_id(time_ms, &mut id), time_ms, &report, fields);
         self.push(topic, &event, DuplicateCheck::Off).await?;
         Ok(topic)

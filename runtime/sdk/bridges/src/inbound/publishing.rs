@@ -187,7 +187,7 @@ pub(crate) async fn refuse(
 ) -> Result<(), Failure> {
     let topic = publisher.topic(topic).await?;
     let Received { position, fields, .. } = received;
-    let payload = refusal::report(position, reason, fields).to_string();
+    let payload = refusal::report(position, &bridge.config.topic, reason, fields).to_string();
     let mut id = [0; ID_BYTES];
     let time_ms = publisher.wall_ms();
     let event = refusal::event(publisher.new_id(time_ms, &mut id), time_ms, &payload, fields);

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use tidings_cloudevents::Fields;
 use tidings_config::quantity::TIME_MS_MAX;
 use tidings_types::event::{BadEvent, NewEvent};
-use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::headers;
 use tidings_types::limits::EVENT_BYTES_MAX;
 
@@ -100,9 +99,9 @@ impl Row {
     /// The payload of the report about this row, if it is refused.
     pub(super) fn report(&self) -> Option<String> {
         let reason = self.refusal.as_ref()?;
-        let mut report = refusal::report(&position_text(self.position), reason, &self.fields);
+        let mut report =
+            refusal::report(&position_text(self.position), &self.topic, reason, &self.fields);
         let members = report.as_object_mut().expect("a report is an object");
-        members.insert("topic".to_owned(), cut_message(&self.topic).into());
         members.insert("bytes".to_owned(), self.n_bytes.into());
         Some(report.to_string())
     }

@@ -7,7 +7,7 @@ use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::error::{EraseError, FindError};
 use tidings_admin::{Admin, DeadLetterSelection, NodeInternals};
-use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
+use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest, REPORT_TYPE};
 use tidings_types::layout::command::Command;
 use tokio::time::sleep;
 
@@ -234,6 +234,37 @@ async fn a_busy_key_is_cut_at_one_point() {
     assert_eq!(Vec::from_iter(node.state::<Accounts>("ann").await.unwrap().iter().map(note)), kept);
     assert!(node.published::<Counted>().await.iter().map(|it| it.n_lines).eq(1..=kept.len()));
     assert_eq!(node.dead_letters().await.len(), 1);
+}
+
+/// The outbox `shop` has rejected rows for two topics.
+#[tokio::test(start_paused = true)]
+async fn only_the_reports_for_the_chosen_topics_are_erased() {
+    const REPORTS: &str = "bridge.shop.refused";
+    let node = accounts().start().await;
+    fill(&node, "someone").await;
+    for (key, topic) in
+        [("own", "counts"), ("other", "orders"), ("both", "counts"), ("both", "orders")]
+    {
+        let payload = format!(r#"{{"topic":"{topic}"}}"#);
+        let payload = payload.as_bytes();
+        let report = RawEvent { event_type: REPORT_TYPE, key, payload, ..RawEvent::default() };
+        node.publisher().publish_raw(REPORTS, &report).await.unwrap();
+    }
+    let erase_in = |topic: &str, key: &str| {
+        let topics = Some(vec![topic.to_owned()]);
+        erase(node.admin(), EraseRequest { keys: vec![key.to_owned()], topics, ..of_ann() })
+    };
+    erase_in("counts", "own").await.unwrap();
+    assert_eq!(found(&node, "own").await, NOTHING);
+    erase_in("counts", "other").await.unwrap();
+    assert_eq!(found(&node, "other").await, ["1 refusal_reports bridge.shop.refused"]);
+
+    let error = erase_in("counts", "both").await.unwrap_err().to_string();
+    assert!(error.contains("with only --topic bridge.shop.refused"), "{error}");
+    assert_eq!(found(&node, "both").await, ["2 refusal_reports bridge.shop.refused"]);
+    erase_in(REPORTS, "both").await.unwrap();
+    erase_in("counts", "both").await.unwrap();
+    assert_eq!(found(&node, "both").await, NOTHING);
 }
 
 mod slow {
