@@ -79,7 +79,9 @@ begin
         -- when a new version also emits another type. A UUIDv7 cause passes on its time; otherwise the ID is a UUIDv8.
         kind := event.topic || ' ' || event.type;
         counts := counts || jsonb_build_object(kind, coalesce((counts ->> kind)::int, 0) + 1);
-        looks_derived := event.id ~* '^[0-9a-f]{8}-?[0-9a-f]{4}-?[78][0-9a-f]{3}-?[0-9a-f]{4}-?[0-9a-f]{12}$';
+        -- A node takes each spelling of such a UUID for a derived ID, although tidings writes only the one in tidings.claim.
+        looks_derived := event.id
+            ~* '^([{]|urn[:]uuid[:])?[0-9a-f]{8}-?[0-9a-f]{4}-?[78][0-9a-f]{3}-?[0-9a-f]{4}-?[0-9a-f]{12}[}]?$';
         if event.id is null then
             digest := sha256(convert_to(left(array_to_json(array[
                 cause ->> 'consumer_group', cause ->> 'topic', cause ->> 'source', cause ->> 'id', event.topic, event.type
