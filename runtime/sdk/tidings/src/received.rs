@@ -62,8 +62,9 @@ pub(crate) fn decode_for_state<E: Received>(stored: &records::Event) -> Result<E
         && !unchecked.fits(stored.key(), Some(&event.declared_key()))
     {
         return Err(DecodeError::new(
-            "its key comes from a bridge, and is not the key field of its type; set the bridge's `key_from`, and \
-             republish the event as docs/reference/bridges.md#keys-and-state shows",
+            "its key comes from a bridge, and is not the key field of its type; set the bridge's `key_from`, or, \
+             for a cell's ingress topic, make the publisher send that field as the message's key; then republish the \
+             event as docs/reference/bridges.md#keys-and-state shows",
         ));
     }
     Ok(event)

@@ -20,7 +20,7 @@ export function checkBridgedKey(event: BridgedEvent, type: EventType | undefined
   const declared = type && declaredKey(type, event.data);
   if (declared ? declared === event.key : event.unchecked_key === "producer") return;
   throw new DataError(
-    "its key comes from a bridge, and is not the key field of its type; set the bridge's `key_from`, and republish the event as docs/reference/bridges.md#keys-and-state shows",
+    "its key comes from a bridge, and is not the key field of its type; set the bridge's `key_from`, or, for a cell's ingress topic, make the publisher send that field as the message's key; then republish the event as docs/reference/bridges.md#keys-and-state shows",
   );
 }
 

@@ -10,7 +10,7 @@ use tidings_types::cell::moves::{
 use tidings_types::cell::{LogPlace, partition_key};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::dead_letter::DeadLetterRow;
-use tidings_types::layout::headers::{CAUSE, SOURCE};
+use tidings_types::layout::headers;
 use tidings_types::layout::records::{Event, only_event};
 use tidings_types::layout::transfer::{BATCH_BYTES, Selection};
 use tidings_types::name::{GroupName, TopicName};
@@ -91,14 +91,13 @@ pub(super) async fn check_no_state_stays_behind(
     catalog: &Catalog,
     local_topics: BTreeMap<TopicId, (TopicName, GroupName)>,
 ) -> Result<(), MoveError> {
-    let is_moving =
-        |service: &str| catalog.groups.values().any(|group| group.name.as_str() == service);
+    let is_moving = |service: GroupName| catalog.groups.values().any(|group| group.name == service);
     for (id, (topic, service)) in local_topics {
         let Some(view) = link.read(move |state| state.topic(id)).await? else { continue };
         let mut has_moving_emitter = false;
         sample_events(link, id, view.start..view.end, |event, _| {
-            has_moving_emitter |=
-                event.header(CAUSE).is_some() && event.header(SOURCE).is_some_and(is_moving);
+            let pairs = headers::parse(event.headers()).unwrap_or_default();
+            has_moving_emitter |= headers::emitter(&pairs).is_some_and(is_moving);
         })
         .await?;
         if has_moving_emitter {
