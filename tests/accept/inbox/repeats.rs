@@ -127,6 +127,7 @@ fn topic_source_id_and_key_tell_a_repeat_from_a_new_event() {
     a_redrive_behind_a_later_event_of_its_key_takes_effect(&it);
     equal_ids_of_two_sources_both_take_effect(&it);
     an_event_that_is_stored_twice_takes_effect_once(&it);
+    equal_ids_of_two_bridged_records_both_take_effect(&it);
     equal_ids_of_two_keys_both_take_effect_once(&it);
     a_seek_upstream_emits_the_same_ids(&it);
     a_restore_reuses_offsets_and_emits_the_same_ids(&mut it);
@@ -163,6 +164,17 @@ fn an_event_that_is_stored_twice_takes_effect_once(it: &Ledger) {
     it.handle(&event);
     it.handle(&with(event, "deliver_at", "100ms"));
     it.assert_once("again", 1, 2);
+}
+
+/// The second record is scheduled, so the topic stores it, as it does for a bridge.
+fn equal_ids_of_two_bridged_records_both_take_effect(it: &Ledger) {
+    let record = |sql, hash| {
+        let event = with(scripted("records", sql, ""), "id", "5");
+        with(event, "headers", json!([["tidings-record", hash]]))
+    };
+    it.handle(&record("select 1", "a"));
+    it.handle(&with(record("select 2", "b"), "deliver_at", "100ms"));
+    it.assert_once("records", 2, 2);
 }
 
 /// Bob's event is scheduled, so the topic accepts its ID. Cy has a row like those of the first release.

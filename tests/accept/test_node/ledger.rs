@@ -168,7 +168,7 @@ impl Plain {
         let tx = client.transaction().await.unavailable()?;
         tx.batch_execute(settings).await?;
         let key = String::from_utf8_lossy(cx.key()).into_owned();
-        let kind = cx.event_type().to_owned();
+        let kind = [cx.event_type(), cx.header("tidings-record").unwrap_or_default()].concat();
         let is_emitted = cx.header("causationid").is_some();
         let claimed =
             tx.query_one(claim, &[&group, &topic, &source, &id, &kind, &key, &is_emitted]).await?;

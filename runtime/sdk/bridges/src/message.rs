@@ -23,7 +23,7 @@ pub(crate) const TOPIC: &str = "tidings-topic";
 
 /// Whether only tidings sets this header. Some readers ignore the case of names.
 fn is_reserved(name: &str) -> bool {
-    TOPIC.eq_ignore_ascii_case(name) || CHECKSUM.eq_ignore_ascii_case(name)
+    [TOPIC, CHECKSUM, headers::RECORD].iter().any(|reserved| reserved.eq_ignore_ascii_case(name))
 }
 
 /// A message as a broker stores it.

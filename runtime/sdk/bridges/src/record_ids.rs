@@ -4,7 +4,8 @@
 //! So the first record keeps the ID, and each different one gets `ID~HASH`. The hash covers what the topic compares to
 //! find duplicates, so identical records still share an ID, and remain repeats.
 //!
-//! The topic is the durable memory: each connection begins with the IDs of its newest events.
+//! The topic is the durable memory: each connection begins with the IDs of its newest events. Inboxes, projections and
+//! webhook receivers remember IDs for much longer, so they also compare the hash in the header [`headers::RECORD`].
 
 use std::collections::HashMap;
 use std::mem;
@@ -41,7 +42,8 @@ pub(crate) struct RecordIds {
 }
 
 impl RecordIds {
-    /// Changes the ID of a record that differs from an earlier one with that ID. `topic` will store it.
+    /// Adds a record's content hash, and changes its ID if it differs from an earlier record with that ID. `topic` will
+    /// store it.
     ///
     /// In a topic at a broker, pass its `partition`. Partitions move between processes and are then read again, so only
     /// records of the same partition may decide about an ID.
@@ -60,10 +62,24 @@ impl RecordIds {
             Box::pin(self.recall(node, topic)).await?;
             self.has_recalled = true;
         }
-        if let Some(id) = self.new_id(&received.event(), received.duplicate_check(), partition) {
+        self.mark(received, partition);
+        Ok(())
+    }
+
+    fn mark(&mut self, received: &mut Received, partition: Option<u32>) {
+        let event = received.event();
+        let Some(content) = compared_content(&event, received.duplicate_check(), partition) else {
+            return;
+        };
+        if let Some(id) = self.new_id(&event, content, partition) {
             received.fields.id = id;
         }
-        Ok(())
+        let n_bytes = received.fields.headers.len();
+        headers::put(&mut received.fields.headers, headers::RECORD, &format!("{content:016x}"));
+        // The header must not cost a message that only just fits.
+        if received.event().check().is_err() {
+            received.fields.headers.truncate(n_bytes);
+        }
     }
 
     async fn recall(&mut self, node: &NodeHandle, topic: TopicId) -> Result<(), CommandError> {
@@ -100,10 +116,9 @@ impl RecordIds {
     fn new_id(
         &mut self,
         event: &NewEvent<'_>,
-        check: DuplicateCheck,
+        content: u64,
         partition: Option<u32>,
     ) -> Option<String> {
-        let content = compared_content(event, check, partition)?;
         if self.first_content(event, partition, content) == content {
             return None;
         }
@@ -156,18 +171,21 @@ pub(crate) fn content_hash(event: &NewEvent<'_>, check: DuplicateCheck) -> Optio
 
 #[cfg(test)]
 mod tests {
+    use tidings_cloudevents::Binding;
     use tidings_types::layout::headers::Origin;
     use tidings_types::layout::records::{only_event, single_event};
     use tidings_types::offset::EventPosition;
 
     use super::*;
+    use crate::message::{Defaults, Message};
 
     const RESULT: NewEvent<'_> =
         NewEvent { id: "e1", kind: "a.v1", key: b"ada", time_ms: 5, headers: b"", payload: b"100" };
     const OTHER: NewEvent<'_> = NewEvent { payload: b"250", ..RESULT };
 
     fn id_of(ids: &mut RecordIds, event: &NewEvent<'_>, partition: Option<u32>) -> String {
-        let new = ids.new_id(event, DuplicateCheck::Content, partition);
+        let content = content_hash(event, DuplicateCheck::Content).unwrap();
+        let new = ids.new_id(event, content, partition);
         new.unwrap_or_else(|| event.id.to_owned())
     }
 
@@ -189,6 +207,28 @@ mod tests {
         assert!(other.starts_with("e1~") && of_bob.starts_with("e1~"), "{other} {of_bob}");
         assert_eq!(other, other_repeat);
         assert_ne!(other, of_bob);
+    }
+
+    /// Each record meets an empty memory, as it does long after the one before it.
+    #[test]
+    fn records_whose_id_is_forgotten_differ_in_a_header_that_stays_in_the_cluster() {
+        let hash_of = |payload: &'static str| {
+            let headers = vec![(headers::RECORD.to_owned(), "inherited".to_owned())];
+            let id = Some("e1".to_owned());
+            let message = Message { id, headers, payload: payload.into(), ..Message::default() };
+            let defaults = Defaults { kind: "a.v1", source: "bridge.in" };
+            let mut received = Received::one(&message, &Binding::NATS, defaults);
+            RecordIds::default().mark(&mut received, None);
+            let event = received.event();
+            assert_eq!(event.id, "e1");
+            for binding in [Binding::NATS, Binding::KAFKA, Binding::RABBITMQ] {
+                let sent = format!("{:?}", Message::of(&event, "results", &binding).headers);
+                assert!(!sent.contains(headers::RECORD), "{sent}");
+            }
+            headers::find(event.headers, headers::RECORD).unwrap().to_vec()
+        };
+        assert_eq!(hash_of("100"), hash_of("100"));
+        assert_ne!(hash_of("100"), hash_of("250"));
     }
 
     #[test]

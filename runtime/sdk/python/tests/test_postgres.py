@@ -128,6 +128,23 @@ async def test_two_keys_that_share_an_id_get_their_own_effects_and_replies(
     assert len({event["id"] for event in events}) == 2
 
 
+async def test_bridged_records_that_share_an_id_and_a_key_are_each_handled_once(
+    server: Server, sources: Sources, tidings_node: StartNode
+) -> None:
+    name, source = next(iter(sources.items()))
+    service = tidings.Service(name, database=tidings.Postgres(source))
+
+    @service.on
+    async def note(job: Job, cx: tidings.Cx) -> None:
+        cx.emit(Done(text=job.key))
+
+    node = await tidings_node(service, outbox=server.url)
+    for record in ("a", "b", "b"):
+        await node.publish(Job(key="ada"), id="e1", headers={"tidings-record": record})
+        await node.advance(minutes=15, timeout=120)
+    assert await emitters(node) == {"ada": 2}
+
+
 async def test_through_pgbouncer_a_repeat_changes_nothing_and_two_sources_may_share_an_id(
     server: Server, tidings_node: StartNode
 ) -> None:

@@ -121,6 +121,16 @@ test("two keys that share an id get their own effects and replies", async (t) =>
   assert.notEqual(first.id, second.id);
 });
 
+test("bridged records that share an id and a key are each handled once", async (t) => {
+  const Result = event({ topic: "results", type: "result.v1", data: z.string() });
+  const node = await start(t, [ledger().on(Result, noteAndEmit)]);
+  for (const name of ["ada", "bob", "bob"]) {
+    await node.publish(Result, name, { id: "e1", headers: { "tidings-record": name } });
+    await node.advance("15m");
+  }
+  assert.deepEqual(await effects(), ["ada", "bob"]);
+});
+
 test("through PgBouncer, a repeat changes nothing, and two sources may share an id", async (t) => {
   const bouncer = await serve("pgbouncer", server.port);
   t.after(bouncer.stop);

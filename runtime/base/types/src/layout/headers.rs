@@ -35,6 +35,9 @@ pub const CAUSE: &str = "causationid";
 pub const SOURCE: &str = "source";
 /// Header of an emitted event whose handler chose an ID that has the form of a derived one.
 pub const CHOSEN_ID: &str = "chosenid";
+/// Header of a bridged event whose ID another program has chosen: a hash of its content. It tells apart different
+/// records with one ID, however much time lies between them.
+pub const RECORD: &str = "tidings-record";
 /// Header with the key of a record at Kafka, if that is not the key of its event.
 pub const KAFKA_KEY: &str = "kafka-key";
 /// Header with the subject of another program's NATS message, if that is not the key of its event.

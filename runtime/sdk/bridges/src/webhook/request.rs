@@ -7,6 +7,7 @@ use reqwest::header::HeaderMap;
 use tidings_cloudevents::attribute::{ID, SOURCE, TOPIC, TRACE_CONTEXT};
 use tidings_cloudevents::{CloudEvent, json};
 use tidings_types::duplicate::DuplicateCheck;
+use tidings_types::layout::headers::RECORD;
 use tidings_types::layout::records::Event;
 
 #[derive(Debug)]
@@ -20,6 +21,7 @@ impl Request {
     /// The signed request for an event. `now_secs` is the time of this attempt, since 1970. Each key adds a signature.
     pub(super) fn new(event: &Event, topic: &str, keys: &[Key], now_secs: u64) -> Self {
         let type_and_key = (event.check == DuplicateCheck::Id).then(|| event.type_and_key_hash());
+        let record = event.header(RECORD);
         let mut event = CloudEvent::of(&event.as_new(), topic);
         let mut headers = HeaderMap::new();
         for name in TRACE_CONTEXT {
@@ -27,7 +29,7 @@ impl Request {
                 headers.insert(name, value);
             }
         }
-        let id = message_id(&event, topic, type_and_key);
+        let id = message_id(&event, topic, type_and_key, record);
         name_topic(&mut event, topic);
         let body = json::to_string(event);
         let signed = format!("{id}.{now_secs}.{body}");
@@ -55,11 +57,17 @@ fn name_topic(event: &mut CloudEvent, topic: &str) {
 
 /// The id of the request for an event. Receivers drop a request whose id they know. The id of an event is unique only
 /// within its topic and its source, and it can contain dots, which separate the signed parts. An id that a publisher
-/// has chosen may also name events of other types or keys, so it comes with `type_and_key`.
-fn message_id(event: &CloudEvent, topic: &str, type_and_key: Option<u64>) -> String {
+/// has chosen may also name events of other types or keys, so it comes with `type_and_key`. An id from a broker
+/// comes with the hash of its `record`.
+fn message_id(
+    event: &CloudEvent,
+    topic: &str,
+    type_and_key: Option<u64>,
+    record: Option<&str>,
+) -> String {
     let [source, id] = [SOURCE, ID].map(|name| event.attribute(name).unwrap_or_default());
     let mut hash = digest::Context::new(&SHA256);
-    for part in [topic, source, id] {
+    for part in [topic, source, id].into_iter().chain(record) {
         hash.update(&(part.len() as u64).to_be_bytes());
         hash.update(part.as_bytes());
     }
@@ -91,7 +99,7 @@ mod tests {
         let mut event = CloudEvent::default();
         event.set_default(SOURCE, source);
         event.set_default(ID, id);
-        message_id(&event, topic, None)
+        message_id(&event, topic, None, None)
     }
 
     #[test]
@@ -107,6 +115,18 @@ mod tests {
         assert_eq!(placed, id_of("placed.v1", "ada", "2"));
         assert_ne!(placed, id_of("paid.v1", "ada", "1"));
         assert_ne!(placed, id_of("placed.v1", "bob", "1"));
+    }
+
+    #[test]
+    fn bridged_records_that_share_an_id_are_told_apart() {
+        let id_of = |record| {
+            let headers = &headers::encode([(RECORD, record)].into_iter()).unwrap();
+            let event =
+                NewEvent { id: "e1", kind: "a.v1", key: b"", time_ms: 0, headers, payload: b"1" };
+            Request::new(&stored(&event), "orders", &[], 0).headers["webhook-id"].clone()
+        };
+        assert_eq!(id_of("a"), id_of("a"));
+        assert_ne!(id_of("a"), id_of("b"));
     }
 
     #[test]

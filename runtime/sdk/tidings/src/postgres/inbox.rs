@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings_types::layout::headers::{CAUSE, CHOSEN_ID};
+use tidings_types::layout::headers::{CAUSE, CHOSEN_ID, RECORD};
 use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
@@ -134,7 +134,9 @@ impl InboxRow<'_> {
         let event = self.event;
         let key = String::from_utf8_lossy(event.key());
         let may_be_derived = event.header(CAUSE).is_some() && event.header(CHOSEN_ID).is_none();
-        let more = [event.event_type(), &key, if may_be_derived { "true" } else { "false" }];
+        // Unlike the key, the type is always a part of the digest.
+        let kind = [event.event_type(), event.header(RECORD).unwrap_or_default()].concat();
+        let more = [kind.as_str(), &key, if may_be_derived { "true" } else { "false" }];
         // This repeats only if somebody deletes the row between the two statements.
         loop {
             let claim = self.query(client, CLAIM, event.source(), &more).await?;

@@ -28,7 +28,8 @@ export function inboxEvent(service: string, event: LeasedEvent): InboxEvent {
     topic: event.topic,
     source: header("source") ?? "",
     id: event.id,
-    type: event.type,
+    // A bridge's hash of the content. Unlike the key, the type is always a part of the digest.
+    type: event.type + (header("tidings-record") ?? ""),
     key: event.key ?? "",
     is_emitted: header("causationid") !== undefined && header("chosenid") === undefined,
   };

@@ -37,7 +37,10 @@ class InboxEvent(NamedTuple):
         source = next((value for name, value in event.headers if name == "source"), "")
         names = {name for name, _ in event.headers}
         is_emitted = "causationid" in names and "chosenid" not in names
-        return cls(consumer, event.topic, source, event.id, event.type, event.key, is_emitted)
+        # A bridge's hash of the content. Unlike the key, the type is always a part of the digest.
+        record = next((value for name, value in event.headers if name == "tidings-record"), "")
+        kind = event.type + record
+        return cls(consumer, event.topic, source, event.id, kind, event.key, is_emitted)
 
 
 class Emitter:
