@@ -12,6 +12,7 @@ use tidings_types::answer::Answer;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::{Erasure, ErasureScope};
 use tidings_types::layout::acks::Exception;
+use tidings_types::name::GroupName;
 use tidings_types::offset::{LogIndex, TopicOffset};
 
 use crate::state::groups::table::group_mut;
@@ -95,9 +96,18 @@ pub(crate) fn drop_requests(
     let positions: Vec<_> = requests.map(|(position, _)| position).collect();
     for &position in &positions {
         if let Some(request) = state.requests.remove(position) {
-            remote::return_answer(state, &request, &Answer::Unavailable, effects);
+            remote::return_answer(state, position.topic, &request, &Answer::Unavailable, effects);
         }
     }
-    state.link.notes.erase(scope);
+    // The topics of a removed group are unknown.
+    let reads_scope = |name: &GroupName| {
+        let group = state.group_ids.get(name).and_then(|id| state.groups.get(id));
+        scope.topics.is_none()
+            || group.is_none_or(|group| {
+                let mut topics = group.subscriptions.keys().chain(group.left_topics.keys());
+                topics.any(|&topic| scope.has_topic(topic))
+            })
+    };
+    state.link.notes.erase(scope, state.version, state.topics.last_id(), reads_scope);
     positions.len() + state.requests.answers.erase(scope, through, effects)
 }

@@ -195,7 +195,7 @@ pub(crate) fn erase_request(
         return state.asks.pages.defer(page, Update::Erased(position), state.wall_ms);
     }
     let Some(request) = state.requests.remove(position) else { return };
-    remote::return_answer(state, &request, &Answer::Unavailable, effects);
+    remote::return_answer(state, position.topic, &request, &Answer::Unavailable, effects);
     if let Asker::Ask { ask, idx } = request.asker {
         asks::erase_items(state, ask, &[idx], effects);
     }
@@ -250,7 +250,7 @@ pub(crate) fn close_request(
         }
         Asker::OtherCells => {}
     }
-    remote::return_answer(state, &open, &answer, effects);
+    remote::return_answer(state, position.topic, &open, &answer, effects);
 }
 
 /// Answers the unsettled requests that no handler of a group will get.

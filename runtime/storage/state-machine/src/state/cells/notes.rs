@@ -3,7 +3,7 @@
 //! Once the notes to one channel fill half of the capacity, its further answers lose their content. If the capacity is full, the
 //! largest channel loses its oldest notes. So a cell that is down costs only its own answers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -11,10 +11,13 @@ use tidings_types::answer::{Answer, AnswerRow};
 use tidings_types::cell::Channel;
 use tidings_types::codec;
 use tidings_types::erasure::ErasureScope;
+use tidings_types::id::TopicId;
 use tidings_types::layout::cell_command::{Note, RequestName};
 use tidings_types::limits::REQUEST_OPEN_MAX;
+use tidings_types::name::GroupName;
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
+use tidings_types::version::ClusterVersion;
 
 use crate::collections::chunked_map::ChunkedMap;
 use crate::collections::tally::Tally;
@@ -32,7 +35,7 @@ pub struct OutgoingNote {
     pub note: Note,
     /// The row whose content the sender must put into this [`Note::Answer`].
     pub answer_row: Option<AnswerRow>,
-    /// The hash of the key of its request, or 0. A ticket does not name that key, so its answer has the handler's key.
+    /// The [`request_hash`] of its request, or 0. A ticket names no key, so its answer has the hash of the handler's key.
     key_hash: u64,
     /// The cluster time at which it was made.
     made_ms: u64,
@@ -108,9 +111,30 @@ impl Notes {
         self.last_number = self.last_number.max(wall_ms << NUMBER_BITS);
     }
 
-    /// Drops the content of the answers for these keys.
-    pub(crate) fn erase(&mut self, scope: &ErasureScope) {
-        let erased = self.after(0).filter(|(_, it)| scope.has_key_hash(it.key_hash));
+    /// Drops the content of the answers in this scope. An answer to a ticket is in it if its group `reads_scope`.
+    pub(crate) fn erase(
+        &mut self,
+        scope: &ErasureScope,
+        version: ClusterVersion,
+        last_topic: TopicId,
+        reads_scope: impl Fn(&GroupName) -> bool,
+    ) {
+        const TOPIC_BITS: u64 = u32::MAX as u64;
+        let keys: BTreeSet<_> = scope.keys.iter().map(|key| key.hash).collect();
+        let is_erased = |&OutgoingNote { ref note, key_hash: hash, .. }: &OutgoingNote| {
+            if version < ClusterVersion::SECOND {
+                return keys.contains(&hash);
+            }
+            if let Note::TicketAnswer { group, .. } = note {
+                return keys.contains(&hash) && reads_scope(group);
+            }
+            keys.range(hash & !TOPIC_BITS..=hash | TOPIC_BITS).any(|&key| {
+                let topic = TopicId::new((key ^ hash) as u32);
+                // A hash from before that version has no topic, and another key's hash gives an unused ID.
+                key == hash || topic <= last_topic && scope.has_topic(topic)
+            })
+        };
+        let erased = self.after(0).filter(|(_, outgoing)| is_erased(outgoing));
         let erased: Vec<_> = erased.map(|(number, it)| (number, OutgoingNote::clone(it))).collect();
         for (number, mut outgoing) in erased {
             self.remove(number);
@@ -155,6 +179,12 @@ impl Notes {
     }
 }
 
+/// What an answer keeps of its request for erasures: the hash of its key, with the bits of its topic's ID flipped. An
+/// erasure knows the key, and so gets the topic back.
+pub(crate) fn request_hash(key_hash: u64, topic: TopicId, version: ClusterVersion) -> u64 {
+    if version >= ClusterVersion::SECOND { key_hash ^ u64::from(topic.get()) } else { key_hash }
+}
+
 impl OutgoingNote {
     fn drop_answer(&mut self) {
         if let Note::Answer {
@@ -169,7 +199,48 @@ impl OutgoingNote {
 
 #[cfg(test)]
 mod tests {
+    use tidings_types::erasure::KeyDigest;
+    use tidings_types::layout::reply::ReplyBody;
+    use tidings_types::offset::TopicOffset;
+
     use super::*;
+
+    #[test]
+    fn an_erasure_takes_only_the_answers_of_its_topics() {
+        let [customers, orders] = [1, 2].map(TopicId::new);
+        let key = KeyDigest::of(b"7");
+        let answer = Note::Answer { request: RequestName(1), answer: Answer::Replied("1".into()) };
+        let to_ticket = |group: &str| Note::TicketAnswer {
+            position: TopicOffset::new(customers, Offset::ZERO),
+            identity: 1,
+            deadline_ms: None,
+            group: GroupName::new(group).unwrap(),
+            body: ReplyBody::Json("1".into()),
+        };
+        let made = [
+            (answer.clone(), request_hash(key.hash, customers, ClusterVersion::SECOND)),
+            (answer.clone(), request_hash(key.hash, orders, ClusterVersion::SECOND)),
+            (answer.clone(), request_hash(key.hash, orders, ClusterVersion::FIRST)),
+            (to_ticket("customers"), key.hash),
+            (to_ticket("orders"), key.hash),
+            (answer, request_hash(key.hash ^ (1 << 20), orders, ClusterVersion::SECOND)),
+        ];
+        let mut notes = Notes::default();
+        for (note, hash) in &made {
+            notes.push(Channel::Cell(2), note.clone(), *hash, 0);
+        }
+        let intact = |notes: &Notes| -> Vec<u64> {
+            let intact =
+                notes.after(0).filter(|(_, kept)| made.iter().any(|(note, _)| *note == kept.note));
+            intact.map(|(number, _)| number).collect()
+        };
+        let scope = ErasureScope { keys: [key].into(), topics: Some([customers].into()) };
+        notes.erase(&scope, ClusterVersion::SECOND, orders, |group| group.as_str() == "customers");
+        assert_eq!(intact(&notes), [2, 5, 6]);
+        let everywhere = ErasureScope { topics: None, ..scope };
+        notes.erase(&everywhere, ClusterVersion::SECOND, orders, |_| true);
+        assert_eq!(intact(&notes), [6]);
+    }
 
     #[test]
     fn a_cell_that_is_down_costs_only_its_own_answers() {

@@ -13,7 +13,7 @@ use tidings_types::answer::{Answer, AnswerSource};
 use tidings_types::cell::{CELLS_MAX, Channel};
 use tidings_types::duplicate::Duplicate;
 use tidings_types::effect::{Effect, MissedTicket};
-use tidings_types::id::GroupId;
+use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::cell_command::Note;
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::layout::reply::{Reply, ReplyBody};
@@ -21,6 +21,7 @@ use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ticket::Ticket;
 
 use crate::state::asks::pages::Update;
+use crate::state::cells::notes::request_hash;
 use crate::state::requests::table::{Asker, Request, ReturnAddress, Stage};
 use crate::state::{StateMachine, requests};
 
@@ -135,12 +136,14 @@ fn share_answer(
 /// Sends the answer of a request to the cells that wait for it.
 pub(crate) fn return_answer(
     state: &mut StateMachine,
+    topic: TopicId,
     request: &Request,
     answer: &Answer,
     effects: &mut Vec<Effect>,
 ) {
+    let hash = request_hash(request.key_hash, topic, state.version);
     for &address in &request.return_to {
-        send_answer(state, address, answer.clone(), request.key_hash, effects);
+        send_answer(state, address, answer.clone(), hash, effects);
     }
 }
 
