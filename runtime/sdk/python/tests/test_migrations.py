@@ -27,7 +27,7 @@ FROZEN = {
     "0002_emit.py": "fa3b07f4fbc39aee",
     "0002_emit.sql": "fb2ca7926e862730",
     "0003_claim.py": "2a99981332ec961c",
-    "0003_claim.sql": "c46046e5b031dd31",
+    "0003_claim.sql": "2589450f8d0a8e82",
 }
 
 # What each release's schema, and its `0001_initial`, had in addition to today's `0001_initial`.
@@ -208,6 +208,17 @@ def test_a_claim_tells_apart_events_that_share_an_id(server: Server) -> None:
 
     derived = "01a2b4e4-b6f9-7581-917b-16545c0c6905"
     assert [database.claim(derived, *event, True)[0] for event in events] == [True, True, False]
+
+
+def test_a_chosen_uuid_is_marked_in_each_spelling_that_a_node_accepts(server: Server) -> None:
+    database = Database(server)
+    database.run(SCHEMA.read_text())
+    id = uuid.UUID("01a2b4e4-b6f9-7581-917b-16545c0c6905")
+    marked = {str(id), str(id).upper(), id.hex, id.urn, f"{{{id}}}"}
+    for chosen in (*marked, "order-7"):
+        assert database.run(EMIT.replace('"data"', f'"id": "{chosen}", "data"')) == [(None,)]
+    rows = database.run("select id from tidings.outbox where headers::text like '%chosenid%'")
+    assert {id for (id,) in rows} == marked
 
 
 def test_the_documented_wrapper_for_alembic_works(server: Server) -> None:

@@ -70,7 +70,7 @@ use redb::{
     TableDefinition, TableError, TableHandle, Value, WriteTransaction,
 };
 use thiserror::Error;
-use tidings_types::layout::headers::{CAUSE, SOURCE};
+use tidings_types::layout::headers::{CAUSE, RECORD, SOURCE};
 use tidings_types::limits::GROUP_IN_FLIGHT_EVENTS_MAX;
 use tokio::task::spawn_blocking;
 
@@ -324,7 +324,9 @@ fn new_events<E>(
         if seen_before.get(&*id)?.is_some() || seen.get(&*id)?.is_some() {
             continue;
         }
-        let id = format!("{id}\n{:016x}", item.delivery.event.type_and_key_hash());
+        let event = &item.delivery.event;
+        let record = event.header(RECORD).unwrap_or_default();
+        let id = format!("{id}\n{:016x}{record}", event.type_and_key_hash());
         if seen_before.get(&*id)?.is_none() && seen.insert(&*id, ())?.is_none() {
             new.push(item);
         }

@@ -184,8 +184,14 @@ mod slow {
         }
         sleep(6.mins()).await;
         node.publish(dose("bob", 1).with_id("1").with_header("source", "/ward")).await;
+        for record in ["a", "b", "b"] {
+            let bridged = dose("cy", 1).with_id("2").with_header("tidings-record", record);
+            node.publish(bridged).await;
+            sleep(12.mins()).await;
+        }
         node.wait_until_settled("counter").await;
         drop(node.stop().await);
+        assert_eq!(taken(&at(dir.path()), "cy").unwrap(), Some(2), "another record is no repeat");
         assert_eq!(taken(&at(dir.path()), "ada").unwrap(), Some(2));
         assert_eq!(taken(&at(dir.path()), "bob").unwrap(), Some(1), "another key is no repeat");
     }
