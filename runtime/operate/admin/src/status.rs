@@ -36,7 +36,7 @@ use crate::problems::failed_events::{
     may_be_stuck, stuck_cancellations, stuck_work, with_own_errors,
 };
 use crate::problems::losses::{loss_incident, loss_problems};
-use crate::problems::missed::{add_catch_ups, missed_events};
+use crate::problems::missed::{missed_events, slow_catch_ups};
 use crate::problems::replay::emits_repeated;
 use crate::problems::requests::{missed_tickets, requests_full};
 use crate::problems::schedule::{overdue_schedules, schedule_full, schedules_ahead};
@@ -222,7 +222,7 @@ impl Health<'_> {
         let add_failed_events = move |state: &StateMachine| {
             found.extend(retrying.iter().filter_map(|group| stuck_work(state, group, now_ms)));
             found.extend(stuck_cancellations(state, wall_ms));
-            add_catch_ups(&mut found, state, now_ms);
+            found.extend(slow_catch_ups(state, now_ms));
             with_own_errors(state, found)
         };
         let mut problems = self.node.read_state(add_failed_events).await?;

@@ -99,6 +99,10 @@ impl ErasedPlan {
             && !matches!(self.start, Some(GroupStart::Replay | GroupStart::Now))
     }
 
+    pub(crate) fn has_only_batch_handlers(&self) -> bool {
+        self.handlers.iter().all(|planned| matches!(planned.handler, ErasedHandler::Batch(_)))
+    }
+
     pub(crate) fn is_stateful(&self) -> bool {
         !self.workflows.is_empty() || self.handlers.iter().any(PlannedHandler::is_stateful)
     }

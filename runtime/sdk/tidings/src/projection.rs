@@ -96,7 +96,7 @@ const _: () = assert!(
 /// Tables in a redb file. Cheap to clone; all clones share the file.
 ///
 /// It remembers the IDs of the last million events or more, and applies events with the same topic, ID, type, key and
-/// header `source` once. An event that a handler emits again after a seek is applied again, unless the handler sets its ID
+/// headers `source` and `tidings-record` once. An event that a handler emits again after a seek is applied again, unless the handler sets its ID
 /// explicitly. The tables `seen` and `seen_before` hold these IDs, and `seen_in` their cluster; all other names are
 /// free.
 #[derive(Clone)]
@@ -170,8 +170,9 @@ impl Projection {
 
     /// Opens the file and checks all of it. Blocks the thread.
     ///
-    /// Calling this is optional. In [`Node::service_with`](crate::node::Node::service_with) a corrupted file then keeps
-    /// the workers from starting, and the events wait. Otherwise each event fails until it is a dead letter.
+    /// In [`Node::service_with`](crate::node::Node::service_with) a corrupted file then keeps the workers from starting,
+    /// and the events wait. Otherwise each event fails until it is a dead letter. The call is optional, unless a handler
+    /// of a plain `broadcast()` can return without calling [`apply`](Self::apply).
     ///
     /// # Errors
     /// [`Error::Corrupted`] if the file fails its check, [`Error::OtherVersion`] if its format or its

@@ -54,6 +54,6 @@ pub(crate) fn missing_projection() -> Failure {
     Failure::unavailable(
         "this broadcast has not written to a `Projection`, so it must either replay or resume after a restart; plan \
          `.replay_on_start()` if the service keeps its data in memory, or `.resume_on_start()` if it keeps it in \
-         files or keeps none",
+         files or keeps none; if it has a projection, open that in its constructor",
     )
 }

@@ -354,8 +354,7 @@ where
 /// Checks that a broadcast resumes only by choice, because a cache in memory would be empty afterwards.
 fn check_restart(plan: &ErasedPlan) -> Result<(), PlanError> {
     // Only a batch handler can write to a projection. `ProjectionCheck` finds out whether it does.
-    let may_have_projection =
-        cfg!(feature = "projection") && !plan.declaration().batched.is_empty();
+    let may_have_projection = cfg!(feature = "projection") && plan.has_only_batch_handlers();
     let says_both = plan.start == Some(GroupStart::Replay) && plan.resumes_on_start;
     let is_valid = !says_both && (may_have_projection || !plan.needs_projection());
     if is_valid { Ok(()) } else { Err(PlanError::ReplayOrResume { service: plan.name }) }

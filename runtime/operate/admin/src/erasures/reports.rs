@@ -29,6 +29,11 @@ impl Eraser {
         let state = self.state().await?;
         let names = selected.iter().filter_map(|&topic| state.topic_name(topic));
         let names: BTreeSet<_> = names.map(|name| name.shown()).collect();
+        // A row is rejected before its topic is created, so a pattern may select a topic that does not exist.
+        let is_selected = |name: &str| {
+            names.contains(name)
+                || self.request.topics.iter().flatten().any(|pattern| matches(pattern, name))
+        };
         let feeds_selected = |bridge: &BridgeInfo| {
             names.iter().any(|name| bridge.topics.iter().any(|pattern| matches(pattern, name)))
         };
@@ -48,7 +53,7 @@ impl Eraser {
                     return;
                 }
                 match serde_json::from_slice::<Report>(event.payload()) {
-                    Ok(report) if names.contains(report.topic.as_str()) => has_selected = true,
+                    Ok(report) if is_selected(&report.topic) => has_selected = true,
                     Ok(report) => other = Some(report.topic),
                     // The bridges of earlier releases name no topic.
                     Err(_) => has_selected |= may_feed_selected,

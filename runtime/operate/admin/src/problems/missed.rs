@@ -16,8 +16,9 @@ const SHOWN_FOR: Duration = Duration::from_secs(24 * 3_600);
 /// The types that a problem names.
 const TYPES_MAX: usize = 3;
 
-/// Explains the services whose catch-up takes long at this cluster time, in place of a guess about their workers.
-pub(crate) fn add_catch_ups(problems: &mut Vec<ProblemInfo>, state: &StateMachine, now_ms: u64) {
+/// One problem for each service whose catch-up takes long, at this cluster time.
+pub(crate) fn slow_catch_ups(state: &StateMachine, now_ms: u64) -> Vec<ProblemInfo> {
+    let mut problems = Vec::new();
     for group in state.passed_over().due_groups() {
         let due = state.passed_over().due(group);
         let n_events = due.iter().map(|events| events.n_events).sum();
@@ -27,14 +28,11 @@ pub(crate) fn add_catch_ups(problems: &mut Vec<ProblemInfo>, state: &StateMachin
             continue;
         }
         let name = name.as_str();
-        problems.retain(|other| {
-            other.kind != ProblemKind::Behind || other.service.as_deref() != Some(name)
-        });
         let events = count(n_events, "earlier event", "earlier events");
         problems.push(ProblemInfo {
             detail: format!(
                 "{name} passed them over before it had their handler. Once an instance with that handler runs, the \
-                 leader searches the log for them. Newer events wait until then, so that each key stays in order."
+                 leader searches the log for them. Newer events wait during the search, so that each key stays in order."
             ),
             base_service: Some(service_of(name).0.to_owned()),
             service: Some(name.to_owned()),
@@ -42,6 +40,7 @@ pub(crate) fn add_catch_ups(problems: &mut Vec<ProblemInfo>, state: &StateMachin
             ..problem(Severity::Warning, ProblemKind::Behind, format!("{name} waits for {events}"))
         });
     }
+    problems
 }
 
 /// One problem for each service and topic with missed events, at this cluster time.

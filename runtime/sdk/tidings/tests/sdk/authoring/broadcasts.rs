@@ -114,6 +114,40 @@ async fn a_batch_handler_without_a_projection_keeps_its_events_until_it_chooses(
     assert_eq!(notes.all().len(), 4, "no event was acknowledged");
 }
 
+/// Nothing would notice the events of its other handler.
+#[tokio::test]
+async fn one_batch_handler_does_not_make_a_projection() {
+    struct Mixed;
+
+    #[derive(Event, Serialize, Deserialize)]
+    #[event(topic = "orders", type = "order.viewed.v1")]
+    struct Viewed {}
+
+    impl Mixed {
+        async fn placed(&mut self, _: Batch<Placed>, _: &mut BatchCx) -> Handled {
+            Ok(())
+        }
+
+        async fn viewed(&mut self, _: Viewed, _: &mut Cx) -> Handled {
+            Ok(())
+        }
+    }
+
+    impl Service for Mixed {
+        const NAME: &'static str = "cache";
+
+        fn plan(plan: Plan<Self>) -> Plan<Self> {
+            plan.broadcast().on(Self::placed).on(Self::viewed)
+        }
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = tidings::config::Config::default();
+    config.node.data_dir = dir.path().to_owned();
+    let error = Node::with(config).service(|| Mixed).start().await.unwrap_err();
+    assert!(matches!(error, Error::Plan(PlanError::ReplayOrResume { .. })), "{error}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_service_that_opens_a_projection_may_leave_batches_out_of_it() {
     let dir = tempfile::tempdir().unwrap();

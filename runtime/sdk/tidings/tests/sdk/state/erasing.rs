@@ -242,9 +242,13 @@ async fn only_the_reports_for_the_chosen_topics_are_erased() {
     const REPORTS: &str = "bridge.shop.refused";
     let node = accounts().start().await;
     fill(&node, "someone").await;
-    for (key, topic) in
-        [("own", "counts"), ("other", "orders"), ("both", "counts"), ("both", "orders")]
-    {
+    for (key, topic) in [
+        ("own", "counts"),
+        ("early", "countries"),
+        ("other", "orders"),
+        ("both", "counts"),
+        ("both", "orders"),
+    ] {
         let payload = format!(r#"{{"topic":"{topic}"}}"#);
         let payload = payload.as_bytes();
         let report = RawEvent { event_type: REPORT_TYPE, key, payload, ..RawEvent::default() };
@@ -256,6 +260,8 @@ async fn only_the_reports_for_the_chosen_topics_are_erased() {
     };
     erase_in("counts", "own").await.unwrap();
     assert_eq!(found(&node, "own").await, NOTHING);
+    erase_in("count*", "early").await.unwrap();
+    assert_eq!(found(&node, "early").await, NOTHING, "its topic does not exist yet");
     erase_in("counts", "other").await.unwrap();
     assert_eq!(found(&node, "other").await, ["1 refusal_reports bridge.shop.refused"]);
 
