@@ -120,8 +120,10 @@ async fn one_batch_handler_does_not_make_a_projection() {
     struct Mixed;
 
     #[derive(Event, Serialize, Deserialize)]
-    #[event(topic = "orders", type = "order.viewed.v1")]
-    struct Viewed {}
+    #[event(topic = "orders", type = "order.viewed.v1", key = id)]
+    struct Viewed {
+        id: String,
+    }
 
     impl Mixed {
         async fn placed(&mut self, _: Batch<Placed>, _: &mut BatchCx) -> Handled {
