@@ -73,7 +73,8 @@ codes! {
 
     // T014: ids and positions.
     AMBIGUOUS_ID = "T0145" 409 Never "selection is ambiguous"
-        "select one of them with `topic`, `source` or `owner`, or with --topic, --source or --owner; nothing was done";
+        "name what tells them apart, which is the `topic`, `source` or `owner`; a command takes it as a flag, such as \
+         --topic; nothing was done";
     OTHER_HISTORY = "T0146" 409 Never "position is from another history"
         "a restore, a recovery or a topic removal may have rolled back events that you have seen; read again from \
          `start`, or omit the position; nothing was done";

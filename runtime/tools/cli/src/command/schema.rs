@@ -130,7 +130,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             })?;
             output.hint(match removed.removed {
                 0 => "no schema matched; check the type and the owner",
-                _ => "a Rust service registers its schemas again when it restarts",
+                _ => "a service registers its schemas again when it restarts",
             });
             output.next(&[&format!("tidings schema ls {}", of.topic)]);
         }
