@@ -55,7 +55,10 @@ fn without_any_descriptor_publishing_pauses_and_resumes() {
     sleep(secs(3));
     assert!(node.cpu_time() - cpu_time < began.elapsed() / 3);
     assert!(node.log().lines().count() < lines + 20);
-    assert_eq!(client.problems(), ["out_of_file_descriptors"]);
+    let mut problems = client.problems();
+    // A checkpoint may be due meanwhile, and needs a descriptor too.
+    problems.retain(|kind| kind != "checkpoint_failed");
+    assert_eq!(problems, ["out_of_file_descriptors"]);
     assert_eq!(client.request("GET", "/livez", "").unwrap().0, 200);
 
     node.limit_files(FILES_MAX);

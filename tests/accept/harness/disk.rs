@@ -118,8 +118,12 @@ impl SmallDisk {
         let mut ballast = ballast.unwrap();
         let step = vec![1; 1 << 20];
         // The node also uses space meanwhile.
-        let free_bytes = || rustix::fs::statvfs(self.join("")).map(|it| it.f_bavail * it.f_frsize);
-        while free_bytes().unwrap() > left_bytes && ballast.write_all(&step).is_ok() {}
+        while self.free_bytes() > left_bytes && ballast.write_all(&step).is_ok() {}
+    }
+
+    pub(crate) fn free_bytes(&self) -> u64 {
+        let status = rustix::fs::statvfs(self.join("")).unwrap();
+        status.f_bavail * status.f_frsize
     }
 
     pub(crate) fn free(&self) {

@@ -29,7 +29,7 @@ fn the_rows_of_a_full_topic_wait_in_order_and_hold_up_no_other_topic() {
     };
     (0..1_000).find(is_refused).unwrap();
     // A purge of the log must not be enough to give the topic capacity.
-    disk.fill(45 << 20);
+    disk.fill(disk.free_bytes() - (8 << 20));
     let end = number(&shop.node.json("/v1/topics/clicks")["end"]);
 
     shop.sql(&(insert_clicks(1, 1_500) + &insert_all(1..=10) + &insert_clicks(1_501, 1_600)));

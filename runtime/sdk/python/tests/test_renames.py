@@ -36,7 +36,10 @@ async def test_a_request_from_before_the_rename_gets_its_reply(tidings_node: Sta
 
     asking = asyncio.create_task(node.ask("stock", Reserve(sku="tea"), timeout=60))
     async with asyncio.timeout(60):
-        while (await operate(node, "GET", "/v1/services/stock"))["lag"] == 0:
+        while True:
+            stock = await operate(node, "GET", "/v1/services/stock")
+            if stock["lag"] and not stock["members"]:
+                break
             await asyncio.sleep(0.05)
     await operate(node, "POST", "/v1/services/stock/rename", {"name": "inventory"})
     await node.start_services(service_named("inventory"))
