@@ -122,7 +122,7 @@ test("two keys that share an id get their own effects and replies", async (t) =>
 });
 
 test("bridged records that share an id and a key are each handled once", async (t) => {
-  const Result = event({ topic: "results", type: "result.v1", data: z.string() });
+  const Result = event({ topic: "results", type: "result.v1", key: null, data: z.string() });
   const node = await start(t, [ledger().on(Result, noteAndEmit)]);
   for (const name of ["ada", "bob", "bob"]) {
     await node.publish(Result, name, { id: "e1", headers: { "tidings-record": name } });

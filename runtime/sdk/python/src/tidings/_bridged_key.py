@@ -11,7 +11,8 @@ class UnconfirmedKey(Exception):
         super().__init__(
             "its key comes from a bridge, and is not the key field of its type; set the bridge's"
             " `key_from`, or, for a cell's ingress topic, make the publisher send that field as the"
-            " message's key; then republish the event as docs/reference/bridges.md#keys-and-state shows"
+            " message's key; then republish the event as"
+            " docs/reference/bridges.md#keys-and-state shows"
         )
 
 
