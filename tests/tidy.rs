@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 33] = [
+const LAYERS: [(&str, &str); 34] = [
     ("runtime/base/protobuf-build", "protobuf-build"),
     ("runtime/base/types", "tidings-types"),
     ("runtime/base/api", "tidings-api"),
@@ -24,6 +24,7 @@ const LAYERS: [(&str, &str); 33] = [
     ("runtime/storage/replica", "tidings-replica"),
     ("runtime/storage/backup", "tidings-backup"),
     ("runtime/engine/core", "tidings-core"),
+    ("runtime/engine/workflow", "tidings-workflow"),
     ("runtime/engine/node-core", "tidings-node-core"),
     ("runtime/engine/cells", "tidings-cells"),
     ("runtime/engine/link", "tidings-link"),

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings_types::name::TopicName;
 
+use crate::activations::{ActivationInfo, TurnRequest};
 use crate::asks::{AnswerPage, AskRequest, ReplyFailure, ReplyLaterRequest, TicketReplyRequest};
 use crate::dead_letters::DeadLetterReason;
 use crate::entries::MapChangeRequest;
@@ -172,6 +173,9 @@ pub struct LeasedEventInfo<'a> {
     /// page itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub answers: Option<AnswerPage>,
+    /// Present if the event wakes a workflow run, or begins one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub activation: Option<ActivationInfo>,
     /// Whether earlier attempts recorded steps. Absent if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_steps: bool,
@@ -308,6 +312,9 @@ pub struct ReportedOutcome {
     /// Only with `ack`, and not with `expire_in_ms`: cancels the key's expiry.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
     pub cancel_expiry: bool,
+    /// Only with `ack`, and required if the event has an `activation`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub turn: Option<Box<TurnRequest>>,
     /// How long the handler ran. Fast handlers get longer runs.
     pub duration_us: Option<u64>,
     /// The recorded steps that a successful handler did not reach. Operators see a warning.
@@ -343,6 +350,7 @@ impl ReportedOutcome {
             cancel_timers: Vec::new(),
             expire_in_ms: None,
             cancel_expiry: false,
+            turn: None,
             duration_us: None,
             unreached_steps: Vec::new(),
             steps_unopened: false,
@@ -376,6 +384,7 @@ impl ReportedOutcome {
             || !self.ticket_replies.is_empty()
             || !self.asks.is_empty()
             || !self.dead_letters.is_empty()
+            || self.turn.is_some()
     }
 }
 

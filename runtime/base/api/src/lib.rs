@@ -17,6 +17,7 @@
 //!
 //! The rules for responses also hold for the JSON that nodes and instances send each other.
 
+mod activations;
 mod asks;
 mod audit;
 mod backlog;
@@ -64,6 +65,7 @@ mod topics;
 mod versions_test;
 mod work;
 
+pub use activations::*;
 pub use asks::*;
 pub use audit::*;
 pub use backlog::*;

@@ -86,8 +86,8 @@ pub struct HandlerRequest {
     pub workflow: Option<HandlerWorkflowRequest>,
 }
 
-/// A workflow. Its plan also needs `state_version`, and handlers for `tidings.workflow.timer.v1`,
-/// `tidings.answers.tidings.workflow.v1` and each signal.
+/// A workflow. Its plan also needs `state_version`. The node stores its runs, and adds the handlers for their signals,
+/// timers and answers. A plan that has its own handler for `tidings.workflow.timer.v1` stores the runs itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -95,6 +95,21 @@ pub struct HandlerWorkflowRequest {
     /// The signals that its runs can receive.
     #[serde(default, deserialize_with = "null_as_default")]
     pub receives: Vec<SignalTypeRequest>,
+    /// Whether a start is skipped instead of queued while its key has an open run.
+    #[serde(
+        default,
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "std::ops::Not::not"
+    )]
+    pub skip_if_running: bool,
+    /// How long a finished run keeps its ID, result and timeline. The default is a day.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(minimum = 600000, maximum = 31536000000_u64))]
+    pub keep_for_ms: Option<u64>,
+    /// How long a failed run stays visible, if that is longer. The default is a week.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(minimum = 600000, maximum = 31536000000_u64))]
+    pub keep_failed_for_ms: Option<u64>,
 }
 
 /// The topic and type of a workflow's signal.

@@ -10,10 +10,10 @@ use serde_json::Value;
 use crate::endpoint::{Endpoint, HasBody, Permission, routes};
 #[allow(clippy::wildcard_imports, reason = "the table names most types of these modules")]
 use crate::{
-    asks::*, backup::*, bridges::*, cancellations::*, cell_list::*, cells::*, chain::*, cluster::*,
-    credentials::*, dead_letters::*, entries::*, erasures::*, events::*, fields::*, instances::*,
-    leases::*, problem::*, publish::*, request::*, runs::*, schedules::*, schemas::*, services::*,
-    state::*, steps::*, supervisors::*, test_mode::*, topics::*, work::*,
+    activations::*, asks::*, backup::*, bridges::*, cancellations::*, cell_list::*, cells::*,
+    chain::*, cluster::*, credentials::*, dead_letters::*, entries::*, erasures::*, events::*,
+    fields::*, instances::*, leases::*, problem::*, publish::*, request::*, runs::*, schedules::*,
+    schemas::*, services::*, state::*, steps::*, supervisors::*, test_mode::*, topics::*, work::*,
 };
 
 // The gateway searches the table from the top, so the routes of publishers and consumers come first.
@@ -75,6 +75,9 @@ routes! {
         /// Commit a step result for a leased event, and extend the lease.
         RecordStep(service) = POST "/v1/services/{service}/steps" for Consumer,
             body RecordStepRequest => 200, json RecordedStepInfo;
+        /// Read more of the records or signals in a leased event's activation.
+        ReadActivation(service) = POST "/v1/services/{service}/activation" for Consumer,
+            body ActivationPageRequest => 200, json ActivationPage;
         /// Read a page of the answers behind a `tidings.answers.TYPE` event. Returns 404 if the ask is still open or no
         /// longer exists.
         ReadAnswers(service, ask) = GET "/v1/services/{service}/asks/{ask}/answers" for KeyReader,

@@ -74,9 +74,9 @@ pub struct RunCounts {
     pub open: u64,
     /// Runs that wait for another run of their key.
     pub queued: u64,
-    /// Runs that failed within the last day.
+    /// Failed runs that are still kept.
     pub failed: u64,
-    /// Runs that finished within the last day, including the failed ones.
+    /// Finished runs that are still kept, including the failed ones.
     pub finished: u64,
 }
 

@@ -12,9 +12,12 @@
 //!   tidings.expiry     DUE_MS/TOKEN/GENERATION           Expiry
 //! ```
 //!
-//! Names have no spaces, and their numbers are [padded] so that they sort. The libraries for Rust, Python and
-//! TypeScript write these entries with an ordinary ack, so erasure, backups and partition moves treat them like any
-//! other keyed state. Nodes only read them. All times are cluster time, in milliseconds since 1970.
+//! Names have no spaces, and their numbers are [padded] so that they sort. The workflow engine writes these entries with
+//! an ordinary ack, so erasure, backups and partition moves treat them like any other keyed state. All times are cluster
+//! time, in milliseconds since 1970.
+
+use std::fmt;
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -61,9 +64,9 @@ pub const CALLER_HEADER: &str = "workflowcaller";
 pub const SERVICE_CALLER_PREFIX: &str = "service:";
 
 const HOUR_MS: u64 = 3_600_000;
-/// How long a finished run keeps its ID, result and timeline.
-pub const RUN_KEPT_MS: u64 = 24 * HOUR_MS;
-/// How long after that a key still rejects the run's late signals.
+/// The allowed times in a [`Retention`]. A topic rejects a repeated ID for ten minutes anyway.
+pub const RETENTION_MS: RangeInclusive<u64> = HOUR_MS / 6..=365 * 24 * HOUR_MS;
+/// How long after a run's expiry a key still rejects the run's late signals.
 pub const TOMBSTONE_KEPT_MS: u64 = 90 * 24 * HOUR_MS;
 /// How long a signal waits for its run to start.
 pub const EARLY_SIGNAL_KEPT_MS: u64 = HOUR_MS;
@@ -111,6 +114,57 @@ impl DeclaredWorkflow {
 /// Counts the starts and signals of these workflows. A shared signal counts once per workflow.
 pub fn n_workflow_filters(workflows: &[DeclaredWorkflow]) -> usize {
     workflows.iter().map(|workflow| 1 + workflow.receives.len()).sum()
+}
+
+/// What the engine must know about one workflow of an instance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WorkflowSpec {
+    /// The start event's topic.
+    pub topic: String,
+    /// The versions of the start type, newest first.
+    pub starts: Vec<String>,
+    /// The versions of each signal type.
+    pub signals: Vec<Vec<String>>,
+    /// Whether a start is skipped instead of queued while its key has an open run.
+    pub skips_starts: bool,
+    pub retention: Retention,
+}
+
+/// How long a workflow's finished runs are kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Retention {
+    /// A run keeps its ID, result and timeline for this long.
+    pub keep_for_ms: u64,
+    /// A failed run stays visible for at least this long, unless a new run takes its ID.
+    pub keep_failed_for_ms: u64,
+}
+
+impl WorkflowSpec {
+    /// The newest version of the start type.
+    pub fn start_type(&self) -> &str {
+        self.starts.first().expect("a workflow has a start type")
+    }
+
+    pub fn starts_with(&self, event_type: &str) -> bool {
+        self.starts.iter().any(|version| version == event_type)
+    }
+
+    pub fn receives(&self, event_type: &str) -> bool {
+        !self.signal_versions(event_type).is_empty()
+    }
+
+    /// All versions of this signal type, or none if the workflow does not receive it.
+    pub fn signal_versions(&self, event_type: &str) -> &[String] {
+        let is_match =
+            |versions: &&Vec<String>| versions.iter().any(|version| version == event_type);
+        self.signals.iter().find(is_match).map_or(&[], Vec::as_slice)
+    }
+}
+
+impl Default for Retention {
+    fn default() -> Self {
+        Self { keep_for_ms: 24 * HOUR_MS, keep_failed_for_ms: 7 * 24 * HOUR_MS }
+    }
 }
 
 /// One execution of a workflow.
@@ -204,6 +258,9 @@ pub struct Wait {
     /// Identifies an ask, as its context and in its requests' [`PARENT_HEADER`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
+    /// While an ask passes a cancellation on in slices: how many of its sorted, distinct keys have got it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub n_cancelled_keys: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -235,7 +292,7 @@ pub struct Record {
     /// A received signal's caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ticket: Option<String>,
-    /// A step's input hash, as 16 hex digits.
+    /// A step's input hash or an ask's [`keys_hash`], as 16 hex digits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub input_hash: Option<String>,
     /// Whether a failed or cancelled step may have taken effect.
@@ -328,6 +385,75 @@ pub struct RunTotals {
     pub n_finished: u64,
 }
 
+impl Run {
+    /// Replaces the waking event's prefix in the idempotency keys of steps.
+    pub fn key_prefix(&self) -> String {
+        format!("{}/{}", self.seed, self.generation)
+    }
+}
+
+/// Names the run in an error.
+impl fmt::Display for Run {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "run {:?} of workflow {}", self.id, self.workflow)
+    }
+}
+
+impl Wait {
+    /// The error for a function that has arrived at `place` without passing this open wait.
+    pub fn missed_at(&self, place: &str) -> String {
+        format!(
+            "it is waiting at {:?}, but the function reached {place} without that wait; restore the wait, and guard the \
+             change with `patched`",
+            self.name
+        )
+    }
+}
+
+impl Record {
+    /// The record of an operation that has succeeded at once, without a value.
+    pub const fn new(name: String, kind: Operation, started_ms: u64) -> Self {
+        Self {
+            name,
+            kind,
+            outcome: Outcome::Succeeded,
+            started_ms,
+            duration_ms: 0,
+            value: None,
+            event_type: None,
+            ticket: None,
+            input_hash: None,
+            outcome_unknown: false,
+        }
+    }
+
+    /// Its value's JSON.
+    ///
+    /// # Panics
+    /// If the value's chunks have not been read.
+    pub fn json(&self) -> &str {
+        match &self.value {
+            None => "null",
+            Some(Value::Json(json)) => json,
+            Some(Value::Chunks { .. }) => {
+                unreachable!("an activation's records have inline values")
+            }
+        }
+    }
+
+    /// The error text of a step that has not succeeded.
+    pub fn step_error(&self) -> String {
+        serde_json::from_str(self.json()).unwrap_or_else(|_| self.json().to_owned())
+    }
+}
+
+impl Value {
+    /// A record's value for this JSON.
+    pub fn of_json(json: String) -> Option<Self> {
+        (json != "null").then_some(Self::Json(json))
+    }
+}
+
 impl RunTotals {
     pub fn include(&mut self, other: Self) {
         self.replace(Self::default(), other);
@@ -348,6 +474,13 @@ pub fn token(text: &str) -> String {
     let digest = Sha256::digest(text);
     let first = digest.first_chunk().expect("SHA-256 has 32 bytes");
     format!("{:032x}", u128::from_be_bytes(*first))
+}
+
+/// The [input hash](Record::input_hash) of an ask whose requests have these keys.
+pub fn keys_hash(keys: &[String]) -> String {
+    let mut hash = token(&keys.join("\n"));
+    hash.truncate(16);
+    hash
 }
 
 /// A number as it appears in entry names.

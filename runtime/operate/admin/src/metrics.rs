@@ -291,7 +291,7 @@ const STATE_GAUGES: [GaugeOf<KeyedStateInfo>; 4] = [
 const RUN_GAUGES: [GaugeOf<RunCounts>; 3] = [
     ("service_open_runs", "Unfinished workflow runs that reached a wait", |it| plain(it.open)),
     ("service_queued_runs", "Workflow runs queued behind their key's run", |it| plain(it.queued)),
-    ("service_failed_runs", "Workflow runs that failed in the last day", |it| plain(it.failed)),
+    ("service_failed_runs", "Failed workflow runs that are still kept", |it| plain(it.failed)),
 ];
 
 const BACKLOG_GAUGES: [GaugeOf<BacklogInfo>; 13] = [

@@ -61,6 +61,7 @@ pub(crate) mod supervisors;
 pub(crate) mod test_mode;
 pub(crate) mod topics;
 pub(crate) mod work;
+pub(crate) mod workflows;
 
 /// State of all handlers. Cheap to clone.
 #[derive(Clone)]

@@ -93,6 +93,7 @@ pub(crate) fn needs_record(
         | Route::Report
         | Route::OpenSteps
         | Route::RecordStep
+        | Route::ReadActivation
         | Route::StopClient
         | Route::AdvanceTime => false,
         Route::CreateTopic

@@ -1,5 +1,7 @@
 //! Checks a request for a lease, and turns it into a consumer with a plan.
 
+mod workflows;
+
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -24,7 +26,7 @@ use tidings_types::credential::TopicPattern;
 use tidings_types::cron::{DeclaredSchedules, ScheduleRefused, Timing, ZONE_DEFAULT, tick_type};
 use tidings_types::effect::Refused;
 use tidings_types::event::is_word;
-use tidings_types::filter::{ANY_TYPE, EventFilter};
+use tidings_types::filter::ANY_TYPE;
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::{
@@ -33,10 +35,9 @@ use tidings_types::limits::{
 use tidings_types::name::{CredentialName, GroupName, GroupOwner};
 use tidings_types::seam::millis;
 use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
-use tidings_types::workflow::{
-    DeclaredWorkflow, WORKFLOW_ANSWERS_TYPE, WORKFLOW_TIMER_TYPE, n_workflow_filters,
-};
+use tidings_types::workflow::WORKFLOW_TIMER_TYPE;
 
+use self::workflows::add_workflows;
 use crate::limits::{
     BACK_OFF_MS, BATCH_EVENTS, BATCH_WAIT_MS, LEASE_EVENTS, LEASE_MS, LEASE_MS_DEFAULT,
     LEASE_WAIT_MS, LEASE_WAIT_MS_DEFAULT, MAX_SILENCE_MS,
@@ -192,7 +193,7 @@ fn plan(group: &GroupName, body: &LeaseRequest) -> Result<Plan, Problem> {
         },
         None => Batching::default(),
     };
-    let plan = Plan {
+    let mut plan = Plan {
         handlers: handlers(body, options)?,
         workers: workers.transpose()?.map(|n| n as usize),
         creates_topics: !options.handlers.is_empty(),
@@ -209,10 +210,11 @@ fn plan(group: &GroupName, body: &LeaseRequest) -> Result<Plan, Problem> {
         batching,
         state_version: options.state_version,
         schedules: schedules(group, options)?,
-        workflows: workflows(options)?,
+        workflows: Vec::new(),
+        workflow_specs: Vec::new(),
     };
+    add_workflows(&mut plan, options)?;
     check_names(&plan)?;
-    check_workflows(&plan)?;
     check_options(&plan)?;
     Ok(plan)
 }
@@ -258,24 +260,6 @@ fn schedules(
     }
 }
 
-fn workflows(options: &PlanRequest) -> Result<Vec<DeclaredWorkflow>, Problem> {
-    let filter = |topic: &str, kind: &str| match topic.parse::<TopicPattern>() {
-        Ok(topic) => Ok(EventFilter::new(topic, kind)),
-        Err(error) => Err(wrong(format!("workflow: {error}"))),
-    };
-    let mut workflows = Vec::new();
-    for handler in &options.handlers {
-        let Some(workflow) = &handler.workflow else { continue };
-        let (Some(topic), Some(kind)) = (&handler.topic, &handler.kind) else {
-            return Err(wrong("a workflow's start handler needs a topic and a type"));
-        };
-        let receives = workflow.receives.iter().map(|signal| filter(&signal.topic, &signal.kind));
-        let receives = receives.collect::<Result<_, _>>()?;
-        workflows.push(DeclaredWorkflow { start: filter(topic, kind)?, receives });
-    }
-    Ok(workflows)
-}
-
 fn handlers(body: &LeaseRequest, options: &PlanRequest) -> Result<Vec<PlannedHandler>, Problem> {
     let retry = retry(options.retry.as_ref(), RetryPolicy::default())?;
     let policy = HandlerPolicy { retry, ..HandlerPolicy::default() };
@@ -293,6 +277,7 @@ fn handlers(body: &LeaseRequest, options: &PlanRequest) -> Result<Vec<PlannedHan
         max_silence: Duration::ZERO,
         priority: Priority::Normal,
         is_cancellable: false,
+        is_routed: false,
     };
     let timers = options.state_version.map(|_| of(BTreeSet::new(), [TIMER_TYPE.to_owned()].into()));
     Ok([of(patterns(&body.topics)?, body.types.clone())].into_iter().chain(timers).collect())
@@ -339,6 +324,7 @@ fn handler(body: &HandlerRequest, default: HandlerPolicy) -> Result<PlannedHandl
         max_silence,
         priority,
         is_cancellable: body.cancellable,
+        is_routed: false,
     })
 }
 
@@ -401,38 +387,6 @@ fn check_names(plan: &Plan) -> Result<(), Problem> {
         Some(name) => Err(wrong(format!("the header {name:?} cannot be propagated"))),
         None => Ok(()),
     }
-}
-
-fn check_workflows(plan: &Plan) -> Result<(), Problem> {
-    if plan.workflows.is_empty() {
-        return check_mistakes(&[(
-            plan.state_version.is_none() && plan.handles(WORKFLOW_TIMER_TYPE),
-            "a workflow timer handler needs plan.state_version",
-        )]);
-    }
-    if n_workflow_filters(&plan.workflows) > GROUP_TYPES_MAX {
-        return Err(Refused::TooManyTypes.into());
-    }
-    check_mistakes(&[
-        (
-            plan.is_broadcast || plan.handlers.iter().any(|handler| handler.is_batched),
-            "a service with broadcast or batch handlers cannot have workflows; move the workflow to its own service",
-        ),
-        (plan.state_version.is_none(), "a workflow needs plan.state_version"),
-    ])?;
-    for kind in [WORKFLOW_TIMER_TYPE, WORKFLOW_ANSWERS_TYPE] {
-        if !plan.handles(kind) {
-            return Err(wrong(format!("a plan with a workflow needs a handler for {kind}")));
-        }
-    }
-    for signal in plan.workflows.iter().flat_map(|workflow| workflow.receives.iter()) {
-        let mut handlers = plan.handlers.iter();
-        if !handlers.any(|it| it.types.contains(signal.kind()) && it.topics.contains(&signal.topic))
-        {
-            return Err(wrong(format!("the plan needs a handler for the signal {signal}")));
-        }
-    }
-    Ok(())
 }
 
 fn check_options(plan: &Plan) -> Result<(), Problem> {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde_json::value::RawValue;
+use serde_json::value::{RawValue, to_raw_value};
 use tidings_actors::publish::RawPublisher;
 use tidings_actors::service::asks::{
     AskingCall, Asks, NewRequest, Replies, Route, check_topic, ticket_within, wants_reply,
@@ -17,8 +17,9 @@ use tidings_api::{
     TicketReplyRequest,
 };
 use tidings_core::error::PublishError;
+use tidings_core::worker_batches::Delivery;
 use tidings_node::handle::NodeHandle;
-use tidings_node::http_consumers::{Consumer, LeasedEvent};
+use tidings_node::http_consumers::{Consumer, LeasedEvent, Outcome};
 use tidings_schema::CheckedEvents;
 use tidings_types::ask::answers_type;
 use tidings_types::derived_id::DerivedIds;
@@ -31,6 +32,8 @@ use tidings_types::name::FormerNames;
 use tidings_types::name::{GroupName, INTERNAL_PREFIX, TopicName};
 use tidings_types::offset::TopicOffset;
 use tidings_types::ticket::Ticket;
+use tidings_types::workflow::{PARENT_HEADER, WORKFLOW_ASK_TYPE};
+use tidings_workflow::Changes;
 use tokio::task::coop::consume_budget;
 
 use crate::caller::{Action, Caller};
@@ -47,6 +50,22 @@ pub(crate) struct HandlerCall<'a> {
     pub(crate) consumer: &'a Consumer,
     /// The handled event.
     pub(crate) cause: &'a LeasedEvent,
+}
+
+/// What an outcome commits besides its own fields.
+pub(crate) enum Effects {
+    None,
+    /// With the workflow engine's changes, if it has routed the event.
+    Emitted(Box<Emitted>, Option<Box<Changes>>),
+    /// The workflow engine has turned an ack into this outcome.
+    Replaced(Box<Outcome>),
+}
+
+/// The addressee of a request, and the token of the workflow ask that sends it.
+#[derive(Clone, Copy)]
+struct Asked<'a> {
+    group: &'a GroupName,
+    parent: Option<&'a str>,
 }
 
 /// The checked events, asks and replies of one ack.
@@ -98,7 +117,7 @@ impl Emitted {
                 && place(ask) <= n_emitted
             {
                 asks.next();
-                let asked = emitted.ask(ask, call).await;
+                let asked = emitted.ask(ask, None, call).await;
                 asked.map_err(|it| call.blame(it, &format!("ask {number}")))?;
             }
             if let Some(json) = ack.emit.get(n_emitted) {
@@ -112,6 +131,31 @@ impl Emitted {
             return Err(call.blame(problem, &format!("ask {number}")));
         }
         Ok(emitted)
+    }
+
+    /// Adds the workflow engine's replies and dead letters, and the requests of its new ask.
+    pub(crate) async fn add_changes(
+        &mut self,
+        changes: &Changes,
+        ask: Option<AskRequest>,
+        call: HandlerCall<'_>,
+    ) -> Result<(), Problem> {
+        if let (Some(token), Some(ask)) = (&changes.ask_token, ask) {
+            let context = to_raw_value(token).expect("a string is JSON");
+            let kind = WORKFLOW_ASK_TYPE.to_owned();
+            let ask = AskRequest { kind: Some(kind), context: Some(context), ..ask };
+            let asked = self.ask(&ask, Some(token), call).await;
+            asked.map_err(|problem| call.blame(problem, "the ask"))?;
+        }
+        for reply in &changes.replies {
+            self.push_reply(reply, call).map_err(|problem| call.blame(problem, "a reply"))?;
+        }
+        for expired in &changes.dead_letters {
+            // Only a timer expires signals, so this is the timer topic.
+            let Delivery { topic, event, .. } = &call.cause.delivery;
+            self.replies.push_dead_letter(*topic, &expired.event(event.key()), &expired.error)?;
+        }
+        Ok(())
     }
 
     /// Sets the reply to the handled event, if it is wanted.
@@ -202,7 +246,13 @@ impl Emitted {
         self.check_size(call)
     }
 
-    async fn ask(&mut self, ask: &AskRequest, call: HandlerCall<'_>) -> Result<(), Problem> {
+    /// Adds an ask. That of a workflow has a `parent` token.
+    async fn ask(
+        &mut self,
+        ask: &AskRequest,
+        parent: Option<&str>,
+        call: HandlerCall<'_>,
+    ) -> Result<(), Problem> {
         let plan = &call.consumer.plan;
         if plan.state_version.is_none() {
             return Err(bad_ask("only a stateful service can ask; set plan.state_version"));
@@ -230,20 +280,25 @@ impl Emitted {
         }
         for (number, json) in (1..).zip(&ask.requests) {
             consume_budget().await;
-            let pushed = self.request(json, call).await;
+            let pushed = self.request(json, parent, call).await;
             pushed.map_err(|it| it.at_part(&format!("request {number}")))?;
         }
         self.check_size(call)
     }
 
     /// Adds a request to the ask that has begun last.
-    async fn request(&mut self, json: &RawValue, call: HandlerCall<'_>) -> Result<(), Problem> {
+    async fn request(
+        &mut self,
+        json: &RawValue,
+        parent: Option<&str>,
+        call: HandlerCall<'_>,
+    ) -> Result<(), Problem> {
         let parser = || Ok((read_asked(json)?, without_service(json)?));
         let (AskedEvent { service: group, topic, .. }, event) =
             call.caller.parse(call.node, json.get().len(), parser).await?;
         self.allow(&topic, call).await?;
         check_topic(call.node, &topic)?;
-        self.push(&event, topic, Some(&group), call).await
+        self.push(&event, topic, Some(Asked { group: &group, parent }), call).await
     }
 
     async fn emit(&mut self, json: &RawValue, call: HandlerCall<'_>) -> Result<(), Problem> {
@@ -263,12 +318,12 @@ impl Emitted {
         Ok(())
     }
 
-    /// Adds an event to an [allowed](Self::allow) topic. With an `asked` group, the event is a request of the last ask.
+    /// Adds an event to an [allowed](Self::allow) topic. If it is `asked`, the event is a request of the last ask.
     async fn push(
         &mut self,
         json: &str,
         topic: TopicName,
-        asked: Option<&GroupName>,
+        asked: Option<Asked<'_>>,
         call: HandlerCall<'_>,
     ) -> Result<(), Problem> {
         let HandlerCall { node, caller, cause, .. } = call;
@@ -292,7 +347,13 @@ impl Emitted {
         // The inherited headers depend on the key, which may come from the schema.
         let propagated = call.propagated();
         let is_delayed = request.deliver_at.is_some();
-        let headers = if let Some(group) = asked {
+        let headers = if let Some(Asked { group, parent }) = asked {
+            let mut own_headers = Vec::new();
+            if let Some(parent) = parent {
+                headers::put(&mut own_headers, PARENT_HEADER, parent);
+            }
+            own_headers.extend_from_slice(event.headers);
+            let event = NewEvent { headers: &own_headers, ..event };
             let has_chosen_id = request.id.is_some();
             let new = NewRequest { group, topic: &topic, event, has_chosen_id, is_delayed };
             let n_emitted_bytes = self.n_bytes();

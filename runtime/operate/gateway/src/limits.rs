@@ -80,6 +80,14 @@ pub const BATCH_EVENTS: RangeInclusive<u64> = 1..=*LEASE_EVENTS.end();
 pub const LEASE_ANSWERS_BYTES_MAX: usize = MIB;
 /// The same for the open workflow runs in a lease.
 pub const LEASE_RUNS_BYTES_MAX: usize = MIB / 2;
+/// The activations in a lease end with the one that takes them beyond this size. Further workflow events are released.
+pub const LEASE_ACTIVATIONS_BYTES_MAX: usize = 2 * MIB;
+/// The size at which an activation's first page of records, or of signals, ends.
+pub const ACTIVATION_FIRST_PAGE_BYTES: usize = 128 * KIB;
+/// The same for its further pages.
+pub const ACTIVATION_PAGE_BYTES: usize = MIB;
+/// How long a lease goes on to route further workflow events. The others are released.
+pub const LEASE_ROUTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a request for a lease waits at another node. That node cannot see whether the client is still connected.
 pub const FORWARDED_WAIT_MS: u64 = 2_000;
 /// The bytes of its credential's requests that a waiting request uses for each worker that it needs.

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use serde_json::value::RawValue;
 use tidings_api::error_codes;
 use tidings_api::json;
@@ -68,6 +69,10 @@ fn tokens(json: &[u8]) -> impl Iterator<Item = u8> {
         is_escaped = byte == b'\\' && !is_escaped;
         is_string || !byte.is_ascii_whitespace()
     })
+}
+
+pub(crate) fn into_bytes(json: Box<RawValue>) -> Bytes {
+    Box::<str>::from(json).into_boxed_bytes().into()
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::api::{
     Api, Call, Reply, answers, backup, bridges, cancellations, cells, chain, cluster, credentials,
     dead_letters, entries, erasures, events, files, leases, probes, publish, replies, reports,
     runs, scheduled, schedules, schemas, services, socket, state, steps, supervisors, test_mode,
-    topics, work,
+    topics, work, workflows,
 };
 use crate::params::PathParams;
 use crate::problem::Problem;
@@ -65,6 +65,7 @@ handlers! {
     Report: AnyNode, reports::report;
     OpenSteps: AnyNode, steps::open;
     RecordStep: AnyNode, steps::record;
+    ReadActivation: AnyNode, workflows::read_activation;
     // The two reads of handlers catch up by themselves, and only if they must.
     ReadAnswers: AnyNode, answers::read;
     ReadEntries: AnyNode, entries::read;
@@ -181,7 +182,11 @@ impl DirectCall {
         let route = matched.route?;
         let param = match route {
             Route::Publish => "{topic}",
-            Route::Lease | Route::Report | Route::OpenSteps | Route::RecordStep => "{service}",
+            Route::Lease
+            | Route::Report
+            | Route::OpenSteps
+            | Route::RecordStep
+            | Route::ReadActivation => "{service}",
             _ => return None,
         };
         let value = matched.param(path, param);

@@ -159,8 +159,8 @@ function workHeadline(busy) {
 function runsText() {
   const nOpen = sum(services(), (service) => service.openRuns);
   const nFailed = sum(services(), (service) => service.main.runs?.failed ?? 0);
-  if (!nOpen) return nFailed ? `${count(nFailed, 'workflow run')} failed in the last day.` : null;
-  const failed = nFailed ? `, and ${number(nFailed)} failed in the last day` : '';
+  if (!nOpen) return nFailed ? `${count(nFailed, 'workflow run')} failed recently.` : null;
+  const failed = nFailed ? `, and ${number(nFailed)} failed recently` : '';
   return `${count(nOpen, 'workflow run is', 'workflow runs are')} open${failed}.`;
 }
 

@@ -38,7 +38,11 @@ export function runsPage(name, tabName) {
   return h(
     'div',
     { key: 'runs' },
-    h('div.title', h('h1', 'Workflows'), h('span.soft', 'finished runs are kept for a day')),
+    h(
+      'div.title',
+      h('h1', 'Workflows'),
+      h('span.soft', 'by default, finished runs are kept for a day, and failed ones for a week'),
+    ),
     shown.map((it) =>
       runsView(it, h('a', { href: `#/services/${it.name}` }, h('u', it.name)), limit),
     ),

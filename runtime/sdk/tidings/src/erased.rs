@@ -10,6 +10,7 @@ use std::sync::Arc;
 use tidings_actors::cluster::BoxFuture;
 use tidings_types::layout::records::Event;
 use tidings_types::timer::TIMER_TYPE;
+use tidings_types::workflow::WorkflowSpec;
 
 use crate::batch::{Batch, BatchCx};
 use crate::codec::DecodeError;
@@ -28,7 +29,7 @@ use crate::state::{Stateful, format_of};
 use crate::step::run::{Encoded, encode};
 use crate::stored::{AnyFormat, Storable};
 use crate::workflow::Workflow;
-use crate::workflow::spec::{CheckPayload, WorkflowSpec};
+use crate::workflow::spec::CheckPayload;
 
 /// A service, a state or a decoded event.
 pub(crate) type AnyValue = dyn Any + Send;
@@ -99,8 +100,8 @@ pub(crate) struct ErasedWorkflows {
 /// What an event type is to a service's workflows.
 #[derive(Clone, Copy)]
 pub(crate) enum WorkflowEvent {
-    Start(CheckPayload),
-    Signal(CheckPayload),
+    /// A start or a signal.
+    Published(CheckPayload),
     Timer,
     Answers,
 }

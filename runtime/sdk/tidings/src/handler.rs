@@ -201,6 +201,17 @@ pub trait WorkflowExt<A>: Sized {
         WithWorkflowOption { workflow: self, option: WorkflowOption::IfRunning(if_running) }
     }
 
+    /// Sets how long a finished run keeps its ID, result and timeline: 10 minutes to 365 days. Default: a day.
+    fn keep_for(self, time: Duration) -> WithWorkflowOption<Self> {
+        WithWorkflowOption { workflow: self, option: WorkflowOption::KeepFor(time) }
+    }
+
+    /// Sets how long a failed run stays visible, if that is longer than [`keep_for`](Self::keep_for). Its ID can start
+    /// a new run earlier, which then replaces it. Default: a week.
+    fn keep_failed_for(self, time: Duration) -> WithWorkflowOption<Self> {
+        WithWorkflowOption { workflow: self, option: WorkflowOption::KeepFailedFor(time) }
+    }
+
     /// Lets only operators cancel its runs. By default, anyone who may start a run may also cancel it.
     fn not_cancellable(self) -> WithWorkflowOption<Self> {
         WithWorkflowOption { workflow: self, option: WorkflowOption::NotCancellable }
@@ -225,6 +236,8 @@ impl<H: Method<A>, A> Method<WithWorkflowOption<A>> for WithWorkflowOption<H> {
 pub(crate) enum WorkflowOption {
     Receives(InputType),
     IfRunning(IfRunning),
+    KeepFor(Duration),
+    KeepFailedFor(Duration),
     NotCancellable,
 }
 

@@ -7,8 +7,12 @@ use tidings_actors::service::{HandlerPolicy, OnMaxAttempts};
 use tidings_types::ask::EndedAsk;
 use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::name::TIMER_TOPIC_PREFIX;
+use tidings_types::seam::millis;
 use tidings_types::timer::FiredTimer;
-use tidings_types::workflow::{DeclaredWorkflow, WORKFLOW_ANSWERS_TYPE, WORKFLOW_TIMER_TYPE};
+use tidings_types::workflow::{
+    DeclaredWorkflow, RETENTION_MS, Retention, WORKFLOW_ANSWERS_TYPE, WORKFLOW_TIMER_TYPE,
+    WorkflowSpec,
+};
 
 use crate::erased::{
     ErasedHandler, ErasedSingle, ErasedWorkflows, WorkflowEvent, WorkflowFn, erase_workflow,
@@ -18,13 +22,14 @@ use crate::handler::{Handler, HandlerOption, WithOption, WithWorkflowOption, Wor
 use crate::planned_handler::PlannedHandler;
 use crate::received::versions_of;
 use crate::workflow::Workflow;
-use crate::workflow::spec::{IfRunning, InputType, WorkflowSpec};
+use crate::workflow::spec::{IfRunning, InputType};
 
 /// A workflow with its options.
 pub struct PlannedWorkflow {
     start: InputType,
     signals: Vec<InputType>,
     if_running: IfRunning,
+    retention: Retention,
     is_cancellable: bool,
     options: Vec<HandlerOption>,
     service_type: TypeId,
@@ -52,6 +57,7 @@ where
             start: InputType::of::<E>(),
             signals: Vec::new(),
             if_running: IfRunning::Queue,
+            retention: Retention::default(),
             is_cancellable: true,
             options: Vec::new(),
             service_type: TypeId::of::<S>(),
@@ -76,6 +82,10 @@ impl<S, H: PlannableWorkflow<S, A>, A> PlannableWorkflow<S, WithWorkflowOption<A
         match self.option {
             WorkflowOption::Receives(signal) => planned.signals.push(signal),
             WorkflowOption::IfRunning(if_running) => planned.if_running = if_running,
+            WorkflowOption::KeepFor(time) => planned.retention.keep_for_ms = millis(time),
+            WorkflowOption::KeepFailedFor(time) => {
+                planned.retention.keep_failed_for_ms = millis(time);
+            }
             WorkflowOption::NotCancellable => planned.is_cancellable = false,
         }
         planned
@@ -95,10 +105,15 @@ impl PlannedWorkflow {
     }
 
     fn spec(&self) -> WorkflowSpec {
+        let versions = |input: &InputType| {
+            versions_of(input.event_type).map(|version| version.name.to_owned()).collect()
+        };
         WorkflowSpec {
-            start: self.start.event_type,
-            signals: self.signals.iter().map(|signal| signal.event_type).collect(),
-            if_running: self.if_running,
+            topic: self.start.event_type.topic.to_owned(),
+            starts: versions(&self.start),
+            signals: self.signals.iter().map(versions).collect(),
+            skips_starts: self.if_running == IfRunning::Skip,
+            retention: self.retention,
         }
     }
 }
@@ -125,7 +140,13 @@ pub(crate) fn add_handlers(
     let mut priority = None;
     for workflow in workflows {
         check_type(&workflow.start, handlers)?;
-        let kind = WorkflowEvent::Start(workflow.start.check);
+        let Retention { keep_for_ms, keep_failed_for_ms } = workflow.retention;
+        if !RETENTION_MS.contains(&keep_for_ms) || !RETENTION_MS.contains(&keep_failed_for_ms) {
+            return Err(
+                "`keep_for` and `keep_failed_for` must be 10 minutes to 365 days".to_owned()
+            );
+        }
+        let kind = WorkflowEvent::Published(workflow.start.check);
         let mut handler = new_handler(workflow.start.event_type, kind);
         handler.is_cancellable = workflow.is_cancellable;
         let handler = workflow.options.iter().cloned().fold(handler, PlannedHandler::with_option);
@@ -146,7 +167,7 @@ pub(crate) fn add_handlers(
         if !signal_types.contains(&signal.event_type.id) {
             signal_types.push(signal.event_type.id);
             check_type(signal, handlers)?;
-            handlers.push(new_shared(signal.event_type, WorkflowEvent::Signal(signal.check)));
+            handlers.push(new_shared(signal.event_type, WorkflowEvent::Published(signal.check)));
         }
     }
     let timers = EventType::built_in::<FiredTimer>(TIMER_TOPIC_PREFIX, WORKFLOW_TIMER_TYPE);

@@ -1,22 +1,19 @@
-//! Handles a workflow's events: routes each to its run, calls the function if needed, and commits with one ack.
+//! Handles a workflow's events: lets the engine route each, calls the function if needed, and commits with one ack.
 
 use std::mem;
 use std::sync::Arc;
 
-use serde_json::value::RawValue;
 use tidings_actors::service::WorkerEvents;
-use tidings_actors::service::row_edits::{RowEdits, take_fired};
+use tidings_actors::service::row_edits::{RowEdits, take_fired, unreadable_state};
 use tidings_api::payload::is_tombstone;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::entries::EntryWrites;
-use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::stack_trace::StackTrace;
-use tidings_types::workflow::{JOURNAL_MAP, Run};
+use tidings_workflow::{Changes, Children, Routed, route};
 use tracing::error;
 
 use crate::active_steps::until_stopped;
-use crate::codec::DecodeError;
 use crate::cx::StateCx;
 use crate::emit::Emitted;
 use crate::erased::{AnyValue, ErasedWorkflows, WorkflowEvent};
@@ -26,19 +23,18 @@ use crate::map::call::LazyEntries;
 use crate::run_stateful::{commit, end_entries, unreadable, unreadable_entry};
 use crate::worker_context::WorkerContext;
 use crate::workflow::activation::{Activation, Ending, unfit};
-use crate::workflow::journal::Entries;
-use crate::workflow::routing::Routed;
+use crate::workflow::host::Host;
 use crate::workflow::spec::CheckPayload;
-use crate::workflow::store::{RunStore, SLICE_BYTES, describe};
 use crate::workflow::{OnceCx, Workflow};
 
-/// An ack above this size stores its chunks with checkpoints first. The margin covers its framing.
-const ACK_BYTES_MAX: usize = TRANSACTION_BYTES_MAX - (128 << 10);
-
-/// How an event's changes are stored.
-enum Report {
-    Ack,
-    Checkpoint,
+/// A run whose function the event has called.
+struct Activated {
+    id: String,
+    workflow: String,
+    /// The run's name in an error.
+    description: String,
+    /// The error with which the run fails.
+    failure: Option<Failure>,
 }
 
 /// Handles one event.
@@ -50,8 +46,8 @@ pub(crate) async fn handle(
     events: &WorkerEvents,
     delivery: Delivery,
 ) -> DeliveryResult {
-    if let WorkflowEvent::Start(check) | WorkflowEvent::Signal(check) = kind
-        && let Some(rejected) = reject_invalid(check, &delivery, worker_context, events)
+    if let WorkflowEvent::Published(check) = kind
+        && let Some(rejected) = reject_undecodable(check, &delivery, worker_context)
     {
         return rejected;
     }
@@ -70,44 +66,36 @@ pub(crate) async fn handle(
         entries: LazyEntries::begin(mem::take(&mut kept.entries)),
     };
     let cx = OnceCx::new(cx, row, workflows.service_type, worker_context.handles_timers);
-    let mut store = RunStore::new(cx, Arc::clone(&workflows.specs));
-    let routed = match kind {
-        WorkflowEvent::Start(_) => store.route_start().await,
-        WorkflowEvent::Signal(_) => store.route_signal().await,
-        WorkflowEvent::Timer => store.route_timer().await,
-        WorkflowEvent::Answers => store.route_answers().await,
-    };
+    let mut host = Host::new(cx, Arc::clone(&workflows.specs));
     let mut activated = None;
-    let mut ending = None;
-    let report = match routed {
-        Ok(Routed::Ack) => Ok(Report::Ack),
-        Ok(Routed::Checkpoint) => Ok(Report::Checkpoint),
-        Ok(Routed::Activate(waking)) => {
-            let must_terminate = waking.must_terminate;
-            let mut wf = Box::new(Workflow { activation: Activation::new(store, *waking) });
-            let ended = activate(service, workflows, &mut wf, must_terminate, worker_context).await;
-            store = wf.activation.store;
-            activated = Some(wf.activation.run);
-            ended.map(|ended| {
-                ending = Some(ended);
-                Report::Ack
-            })
+    let changes = match route(host.context()).await {
+        Ok(Routed::Done(changes)) => {
+            host.add(&changes, None);
+            Ok(*changes)
         }
-        Err(failure) => Err(failure),
+        Ok(Routed::Activate(engine)) => {
+            let activation = Activation::new(host, *engine);
+            let (used, run, changes) =
+                Box::pin(activate(service, workflows, activation, worker_context)).await;
+            host = used;
+            activated = Some(run);
+            changes
+        }
+        Err(error) => Err(host.fail(error)),
     };
-    let stored = store_changes(store, report, &mut kept, worker_context, events).await;
+    let stored = store_changes(host, changes, &mut kept, worker_context, events).await;
     worker_context.kept_row.put(kept);
     let result = stored.unwrap_or_else(|failure| {
         worker_context.failed(&delivery, &name_run(failure, activated.as_ref()), events)
     });
     if result.is_success()
-        && let (Some(run), Some(Ending::Failed(failure))) = (&activated, &ending)
+        && let Some(Activated { id, workflow, failure: Some(failure), .. }) = &activated
     {
         error!(
             service = worker_context.context.service(),
             key = %String::from_utf8_lossy(delivery.event.key()),
-            run_id = run.id,
-            workflow = run.workflow,
+            run_id = id,
+            workflow,
             error = %failure,
             exception = failure.error(),
             trace = failure.trace().as_ref().map(StackTrace::as_str),
@@ -121,56 +109,59 @@ pub(crate) async fn handle(
 }
 
 /// Dead-letters a start or signal that no run can take. Pausing its key would also stop the open run.
-fn reject_invalid(
+fn reject_undecodable(
     check: CheckPayload,
     delivery: &Delivery,
     worker_context: &WorkerContext,
-    events: &WorkerEvents,
 ) -> Option<DeliveryResult> {
     let event = &delivery.event;
-    if is_tombstone(event.payload(), event.headers()) {
-        let failure = Failure::skip("the event is a tombstone, which workflows do not accept");
-        return Some(worker_context.failed(delivery, &failure, events));
+    // An event with steps has begun an activation. That reports the error itself, and can still be terminated.
+    if delivery.has_steps() || is_tombstone(event.payload(), event.headers()) {
+        return None;
     }
-    if event.key().is_empty() {
-        let failure = Failure::fatal("the event has no key, but a workflow needs one");
-        return Some(worker_context.failed(delivery, &failure, events));
-    }
-    let error = match serde_json::from_slice::<&RawValue>(event.payload()) {
-        // An event with steps has begun an activation. That reports the error itself, and can still be terminated.
-        Ok(_) if delivery.has_steps() => return None,
-        Ok(_) => check(event).err()?,
-        Err(error) => DecodeError::new(format_args!("a workflow's events must be JSON: {error}")),
-    };
-    let message = error.to_string();
-    let result = if delivery.has_steps() {
-        events.undecodable(delivery, message)
-    } else {
-        DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message, trace: None }
-    };
+    let message = check(event).err()?.to_string();
+    let result =
+        DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message, trace: None };
     worker_context.log_undecodable(delivery, &result);
     Some(result)
 }
 
+/// Calls the function, and adds what the engine makes of its turn to the host.
 async fn activate(
     service: &mut AnyValue,
     workflows: &ErasedWorkflows,
-    wf: &mut Workflow,
-    must_terminate: bool,
+    activation: Activation,
     worker_context: &WorkerContext,
-) -> Handled<Ending> {
-    wf.activation.load().await?;
-    let ending = if must_terminate {
-        wf.activation.terminate()
-    } else {
-        call(service, workflows, wf, worker_context).await?
+) -> (Host, Activated, Handled<Changes>) {
+    let run = activation.engine.run();
+    let mut activated = Activated {
+        id: run.id.clone(),
+        workflow: run.workflow.clone(),
+        description: run.to_string(),
+        failure: None,
     };
-    wf.activation.save(&ending).await?;
-    let cx = &wf.activation.store.cx;
-    if let Some(probe) = cx.context.step_probe() {
-        probe.activation_ended(cx.service(), cx);
+    let mut wf = Workflow { activation };
+    let turn = match call(service, workflows, &mut wf, worker_context).await {
+        Ok(ending) => {
+            if let Ending::Failed(failure) = &ending {
+                activated.failure = Some(failure.copy_for_event());
+            }
+            wf.activation.turn(ending).await
+        }
+        Err(failure) => Err(failure),
+    };
+    let Activation { mut host, engine, new_ask, .. } = wf.activation;
+    let changes = match turn {
+        Ok(turn) => engine.finish(host.context(), turn).await.map_err(|error| host.fail(error)),
+        Err(failure) => Err(failure),
+    };
+    if let Ok(changes) = &changes {
+        host.add(changes, new_ask.into_inner());
+        if let Some(probe) = host.cx.context.step_probe() {
+            probe.activation_ended(host.cx.service(), &host.cx);
+        }
     }
-    Ok(ending)
+    (host, activated, changes)
 }
 
 /// Calls the run's function, inside the service's hook.
@@ -180,12 +171,13 @@ async fn call(
     wf: &mut Workflow,
     worker_context: &WorkerContext,
 ) -> Handled<Ending> {
-    let Activation { store, run, .. } = &wf.activation;
-    let decode = workflows.functions.get(store.spec_of(run)?.start.name);
+    let input = wf.activation.load().await?;
+    let workflow = &wf.activation.engine.run().workflow;
+    let decode = workflows.functions.get(wf.activation.start_type());
     let decode = decode.expect("each workflow has a function");
-    let function = decode(&run.workflow, wf.activation.input()?.as_bytes())
-        .map_err(|error| unfit(&run.workflow, &error.reason))?;
-    let mut prepared = worker_context.prepare_call(&store.cx.metadata, 1);
+    let function =
+        decode(workflow, input.as_bytes()).map_err(|error| unfit(workflow, &error.reason))?;
+    let mut prepared = worker_context.prepare_call(&wf.activation.host.cx.metadata, 1);
     let stop = &worker_context.context.stop_signal;
     let mut ending = None;
     let activation = Box::pin(async {
@@ -207,64 +199,56 @@ async fn call(
             "the hook ended the call early; let it await `next.run()` for workflows",
         )
     })??;
-    wf.activation.store.cx.note_unreached_steps();
+    wf.activation.host.cx.note_unreached_steps();
     Ok(ending)
 }
 
 /// Turns an event's changes into an ack, or into a checkpoint if they don't fit one.
 async fn store_changes(
-    store: RunStore,
-    report: Handled<Report>,
+    host: Host,
+    changes: Handled<Changes>,
     kept: &mut KeptRow,
     worker_context: &mut WorkerContext,
     events: &WorkerEvents,
 ) -> Handled<DeliveryResult> {
-    let OnceCx { mut cx, mut row, unreadable: unreadable_state, .. } = store.cx;
+    let OnceCx { mut cx, mut row, unreadable: unreadable_value, .. } = host.cx;
     let problems = end_entries(&mut cx, kept, worker_context);
-    if let Some(error) = &unreadable_state {
+    if let Some(error) = &unreadable_value {
         return Ok(unreadable(worker_context, &cx.delivery, error));
     }
     if let Some(error) = &problems.unreadable {
         return Ok(unreadable_entry(worker_context, &cx.delivery, error));
     }
-    if matches!(problems.overrule(report)?, Report::Checkpoint) {
-        return Ok(events.checkpoint(&cx.cx.delivery, cx.edits.entries));
+    if let Some(error) = &host.unreadable {
+        let result = unreadable_state(&cx.delivery, error);
+        // The error text may quote the entry.
+        let shown = "a run of the key cannot be read; see `tidings service show` for the reason";
+        worker_context.log(&cx.delivery, &result, Some(shown));
+        return Ok(result);
     }
-    if !store.chunks.is_empty() {
-        for (name, chunk) in store.chunks.clone() {
-            cx.edits.entries.set(JOURNAL_MAP, name, Some(chunk));
-        }
-        if row.n_bytes() + cx.edits.entries.n_bytes(cx.key()) + cx.emitted.n_bytes() > ACK_BYTES_MAX
-        {
-            return Ok(events.checkpoint(&cx.delivery, first_chunks(store.chunks, cx.key())));
-        }
+    let changes = problems.overrule(changes)?;
+    let n_bytes = row.n_bytes() + cx.edits.entries.n_bytes(cx.key()) + cx.emitted.n_bytes();
+    if let Some(writes) = changes.checkpoint(cx.key(), n_bytes) {
+        return Ok(events.checkpoint(&cx.delivery, writes));
     }
-    let writes = cx.apply_edits(&mut row, worker_context.handles_timers)?;
+    if let Some(Children { service, token, keys }) = &changes.cancelled {
+        let cancelled = cx.publisher().handle.cancel_children(service, token, keys, None).await;
+        cancelled.map_err(Failure::unavailable)?;
+    }
+    // Each `once` has applied its own timers, so these are only the engine's, which have their handler.
+    cx.edits.extend(EntryWrites::default(), changes.timers);
+    let writes = cx.apply_edits(&mut row, true)?;
     // A `once` may have changed the state that an ordinary handler left decoded.
     kept.state = None;
     let cx = cx.cx;
     commit(row, writes, kept, cx.emitted, &cx.metadata.delivery, worker_context, events).await
 }
 
-/// As many chunks as one checkpoint stores.
-fn first_chunks(chunks: Entries, key: &[u8]) -> EntryWrites {
-    let mut writes = EntryWrites::default();
-    let mut n_bytes = 0;
-    for (name, chunk) in chunks {
-        n_bytes += key.len() + name.len() + chunk.json.len();
-        if n_bytes > SLICE_BYTES {
-            break;
-        }
-        writes.set(JOURNAL_MAP, name, Some(chunk));
-    }
-    writes
-}
-
 /// Adds the run to an error that pauses its key.
-fn name_run(failure: Failure, run: Option<&Run>) -> Failure {
+fn name_run(failure: Failure, run: Option<&Activated>) -> Failure {
     match (run, failure.action()) {
         (Some(run), FailureAction::Unstorable | FailureAction::StepFailed) => {
-            let message = format!("{}: {failure}", describe(run));
+            let message = format!("{}: {failure}", run.description);
             // Five unstorable events would open the circuit breaker, which retries them instead of pausing.
             failure.with_message(message).with_action(FailureAction::StepFailed)
         }

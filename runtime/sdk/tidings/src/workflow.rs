@@ -87,7 +87,7 @@
 //! Publishing the start event begins a run, and asking with it also waits for the result.
 //! [`start_workflow`](crate::publish::Publisher::start_workflow) returns a [`RunHandle`] to fetch the result later.
 //! A key has one open run, and [queues or skips](IfRunning) further starts. A repeated event ID refers to the first
-//! run until a day after it has finished.
+//! run until a day after it has finished, [by default](crate::handler::WorkflowExt::keep_for).
 //!
 //! # Signals
 //!
@@ -151,12 +151,10 @@ pub(crate) mod activation;
 mod ask_result;
 mod context;
 mod handle;
-pub(crate) mod journal;
+pub(crate) mod host;
+mod new_ask;
 mod once_cx;
-pub(crate) mod routing;
 pub(crate) mod spec;
-pub(crate) mod store;
-mod table;
 
 pub use ask_result::AskFailed;
 pub use context::{Ask, Either, Receivable, Receive, ReceiveWithin, Signal, Workflow};

@@ -1,5 +1,6 @@
 //! The row of a key around one handler call, in any language: its fired timer, and the changes of the handler.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
@@ -49,6 +50,18 @@ impl RowEdits {
             self.entries.clear_all();
         }
         self.edits.push(edit);
+    }
+
+    /// Adds the workflow engine's writes and timers. A due time of `None` cancels its timer.
+    pub fn extend(&mut self, entries: EntryWrites, timers: BTreeMap<&str, Option<u64>>) {
+        self.entries.append(entries);
+        for (name, due_ms) in timers {
+            let name = name.to_owned();
+            self.push(match due_ms {
+                Some(due_ms) => RowEdit::SetTimer { name, due_ms },
+                None => RowEdit::CancelTimer { name },
+            });
+        }
     }
 
     pub fn deletes(&self) -> bool {

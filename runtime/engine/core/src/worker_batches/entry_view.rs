@@ -303,6 +303,11 @@ impl Scan {
         self.extend(page.entries.into_iter());
     }
 
+    /// Whether the pages so far have had an entry.
+    pub const fn has_entries(&self) -> bool {
+        !self.found.is_empty()
+    }
+
     /// The entries in the order of the range.
     pub fn into_entries(self) -> Vec<(String, MapEntry)> {
         self.found

@@ -17,7 +17,7 @@ use crate::http_consumers::joining;
 use crate::http_consumers::lease_table::LeaseTable;
 use crate::http_consumers::leases::{Leases, Task};
 use crate::http_consumers::request::{
-    Consumer, EventOutcome, Hosting, LeasedEvent, Receipt, RunningHandler, StepPurpose,
+    Consumer, EventOutcome, Hosting, LeasedEvent, Outcome, Receipt, RunningHandler, StepPurpose,
 };
 use crate::http_consumers::service::{DECISION_INTERVAL, DECISION_TIMEOUT, SharedService};
 use crate::http_consumers::steps::{PATIENCE, StepRequests};
@@ -210,6 +210,23 @@ impl Attempts {
             service.table.report(&self.tokens, outcomes, running, holder, now)
         });
         result.unwrap_or_else(|| Err(self.closed_error()))
+    }
+
+    /// Takes outcomes that the node has decided without the client. They are no sign of its life.
+    pub fn settle(&self, outcomes: Vec<(Token, Outcome)>) {
+        self.service.turn(|service, now| service.table.settle(outcomes, now));
+    }
+
+    /// Returns a page of the steps of the token with this index, for the workflow engine.
+    ///
+    /// # Errors
+    /// If the token is stale, or the leader does not reply.
+    pub async fn read_steps(&self, idx: usize, from_step: u16) -> Result<OpenSteps, LeaseError> {
+        let token = self.tokens.get(idx).ok_or(LeaseError::Ended)?;
+        let client = self.service.read(|table| table.step_client(token)).flatten();
+        let client = client.ok_or(LeaseError::Ended)?;
+        let _waiting = self.step_requests.admit(token.place, None)?;
+        Ok(client.open(from_step, PATIENCE).await?)
     }
 
     /// Returns a page of the first token's steps, and extends its lease. The later events of its run are released.

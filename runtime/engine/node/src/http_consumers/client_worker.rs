@@ -196,6 +196,8 @@ impl ClientWorker {
                             && handler.is_some_and(|handler| {
                                 self.parts.is_last_attempt(&handler.policy, delivery)
                             }),
+                        is_routed: delivery.given_up.is_none()
+                            && handler.is_some_and(|handler| handler.is_routed),
                         max_silence: handler.map_or(Duration::ZERO, |it| it.max_silence),
                     });
                     Step::Leased
@@ -205,6 +207,8 @@ impl ClientWorker {
             };
             is_blocked = match &step {
                 Step::Decided(ending) => !ending.result.is_success() || ending.change.is_some(),
+                // The client does not learn what the workflow engine changes.
+                Step::Leased => leased.last().is_some_and(|event| event.is_routed),
                 step => matches!(step, Step::Released),
             };
             position += 1;
@@ -245,6 +249,12 @@ impl ClientWorker {
             outcome => Step::Reported(outcome, duration.map_or(lent_for, |it| it.min(lent_for))),
         };
         self.set_step(event, step);
+    }
+
+    /// Takes an outcome that the node has found without the client.
+    pub(super) fn set_settled(&mut self, event: &LeasedEvent, outcome: Outcome) {
+        let is_release = matches!(outcome, Outcome::Release);
+        self.set_step(event, if is_release { Step::Released } else { Step::Settled(outcome) });
     }
 
     /// Releases a cancelled event. If its handler has run, the leader learns for how long.

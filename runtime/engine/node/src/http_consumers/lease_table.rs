@@ -276,6 +276,23 @@ impl LeaseTable {
         Ok(receipt)
     }
 
+    /// Applies outcomes that the node has found without the client.
+    pub(super) fn settle(&mut self, outcomes: Vec<(Token, Outcome)>, now: Duration) {
+        for (token, outcome) in outcomes {
+            let Some(OpenEvent { event, is_cancelled }) = self.remove(&token) else { continue };
+            let outcome = if is_cancelled { Outcome::Release } else { outcome };
+            self.worker(event.worker).set_settled(&event, outcome);
+            self.changed.push(event.worker);
+        }
+        self.flush(now);
+    }
+
+    /// The client for the steps of an open token. Unlike [`Self::access_steps`], it changes nothing.
+    pub(super) fn step_client(&self, token: &Token) -> Option<StepClient> {
+        let delivery = self.get(token)?.delivery.clone();
+        Some(StepClient::new(self.member.instance().clone(), self.member.group, delivery))
+    }
+
     /// Fails if a token that is not open can still be reclaimed.
     pub(super) fn check_stale(&self, token: &Token) -> Result<(), LeaseError> {
         match self.claims.standing(token) {
@@ -306,11 +323,7 @@ impl LeaseTable {
             StepPurpose::Record => {}
             StepPurpose::RenewAttempts => self.worker(event.worker).renew_attempts(&event),
         }
-        Ok(StepClient::new(
-            self.member.instance().clone(),
-            self.member.group,
-            event.delivery.clone(),
-        ))
+        self.step_client(token).ok_or(LeaseError::Ended)
     }
 
     pub(super) fn leases_mut(&mut self) -> impl Iterator<Item = &mut Lease> {

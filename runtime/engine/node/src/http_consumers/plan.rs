@@ -15,7 +15,7 @@ use tidings_types::layout::command::{Command, DeadReason, DeclaredTypes, GroupSt
 use tidings_types::layout::emitted_dead_letter::is_emitted_dead_letter;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE, is_timer_type};
-use tidings_types::workflow::DeclaredWorkflow;
+use tidings_types::workflow::{DeclaredWorkflow, WorkflowSpec};
 
 /// The service of a client. The gateway has checked its limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +39,8 @@ pub struct Plan {
     pub schedules: DeclaredSchedules,
     /// Its workflows. Each of their filters has a handler.
     pub workflows: Vec<DeclaredWorkflow>,
+    /// The same workflows for the engine. It is empty if the client stores its runs itself.
+    pub workflow_specs: Vec<WorkflowSpec>,
 }
 
 /// A handler takes each of its types from each of its topics.
@@ -55,6 +57,8 @@ pub struct PlannedHandler {
     pub priority: Priority,
     /// Whether publishers may cancel its events.
     pub is_cancellable: bool,
+    /// Whether the node's workflow engine routes its events.
+    pub is_routed: bool,
 }
 
 impl Plan {

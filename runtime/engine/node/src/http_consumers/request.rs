@@ -152,6 +152,8 @@ pub struct LeasedEvent {
     pub(super) position: usize,
     /// Whether an ordinary failure would make the event a dead letter, or pause its key.
     pub is_last_attempt: bool,
+    /// Whether the workflow engine routes it. It is then its key's only leased event, and has the row.
+    pub is_routed: bool,
     /// How long its handler may keep the whole client silent.
     pub(super) max_silence: Duration,
 }

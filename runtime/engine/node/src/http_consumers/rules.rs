@@ -71,7 +71,12 @@ impl Rules<'_> {
                 _ => policy.mismatched(delivery, reason, message),
             }));
         }
-        handler.and_then(|_| self.check_state(delivery, row)).map_err(Ending::new)?;
+        let handler = handler.map_err(Ending::new)?;
+        self.check_state(delivery, row).map_err(Ending::new)?;
+        // The engine must see the outcomes of the key's earlier events, so its event waits for the next batch.
+        if handler.is_routed && row.is_none() {
+            return Err(Ending::new(DeliveryResult::NotStarted));
+        }
         Ok(topic)
     }
 

@@ -28,6 +28,8 @@ pub(super) enum Step<O> {
     /// The client has it.
     Leased,
     Reported(O, Duration),
+    /// The node has found this outcome after leasing it. That can be repeated, so the event may still return.
+    Settled(O),
     /// It needs no handler.
     Decided(Ending),
     /// It returns to the leader.
@@ -115,6 +117,7 @@ impl<O> LeasedRun<O> {
                         self.clock += duration;
                         end(position, &delivery, outcome)
                     }
+                    Step::Settled(outcome) => end(position, &delivery, outcome),
                     Step::Decided(ending) => ending,
                     Step::Leased | Step::Released => Ending::new(DeliveryResult::NotStarted),
                 };
@@ -149,8 +152,9 @@ impl<O> LeasedRun<O> {
     /// the end of a batch can return early.
     fn n_returned(&self) -> usize {
         let from_end = self.steps.iter().skip(self.n_replayed).rev().map(|(_, step)| step);
-        let unstarted =
-            from_end.take_while(|step| matches!(step, Step::Released | Step::Decided(_)));
+        let unstarted = from_end.take_while(|step| {
+            matches!(step, Step::Released | Step::Settled(_) | Step::Decided(_))
+        });
         if unstarted.clone().any(|step| matches!(step, Step::Released)) {
             unstarted.count()
         } else {

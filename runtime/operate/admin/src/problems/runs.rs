@@ -30,7 +30,7 @@ pub(crate) struct DeadlockCheck {
 pub(crate) fn failed_runs(service: &ServiceInfo) -> Option<ProblemInfo> {
     let n_failed = service.runs.filter(|runs| runs.failed > 0)?.failed;
     let name = &service.name;
-    let title = format!("{name}: {} in the last day", count(n_failed, "run failed", "runs failed"));
+    let title = format!("{name}: {} recently", count(n_failed, "run failed", "runs failed"));
     Some(ProblemInfo {
         detail: "A failed workflow run is not retried. Its timeline shows the error and any compensation.".to_owned(),
         base_service: Some(service.base_service.clone()),

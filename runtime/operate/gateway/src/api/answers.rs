@@ -84,7 +84,10 @@ impl FirstPages {
 /// The query for the first page of an event; `None` unless it stands for answers. The plan has left out all events of
 /// such a type that the leader has not appended.
 fn first_query(leased: &LeasedEvent) -> Option<AnswersQuery> {
-    let event = Some(&leased.delivery.event).filter(|event| is_answers_type(event.kind()))?;
+    let event = &leased.delivery.event;
+    if leased.is_routed || !is_answers_type(event.kind()) {
+        return None;
+    }
     let EndedAsk { ask, late, .. } = serde_json::from_slice(event.payload()).ok()?;
     Some(AnswersQuery { ask, late, from: 0 })
 }

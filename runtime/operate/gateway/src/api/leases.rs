@@ -31,6 +31,7 @@ use tidings_types::workflow::is_cancellation;
 use crate::api::answers::FirstPages;
 use crate::api::open_runs::OpenRuns;
 use crate::api::service_call::ServiceCall;
+use crate::api::workflows::Activations;
 use crate::api::{Api, ApiResult, Call, Content, cleared, ok, ok_cleared};
 use crate::body::HeldMemory;
 use crate::consumer::{client_id, consumer, lease_call, wrong};
@@ -216,10 +217,11 @@ impl CheckedRequest {
 
     async fn encode(&self, api: &Api, grant: Grant) -> Result<EncodedGrant, Problem> {
         let Self { call, consumer, lease, .. } = self;
-        let Grant { instance, is_catching_up, events, fenced, guard } = grant;
+        let Grant { instance, is_catching_up, mut events, fenced, guard } = grant;
         let node = api.handle();
+        let mut activations = Activations::route(api, call, &mut events).await?;
         let mut pages = FirstPages::read(node, &call.caller, &consumer.group, &events).await;
-        let mut runs = OpenRuns::read(node, &call.caller, &consumer.group, &events).await;
+        let mut runs = OpenRuns::read(node, &call.caller, consumer, &events).await;
         let info = LeaseInfo {
             instance: instance.to_string(),
             service: consumer.group.as_str().to_owned(),
@@ -229,8 +231,9 @@ impl CheckedRequest {
             events: events
                 .iter()
                 .enumerate()
-                .map(|(idx, event)| {
-                    describe(event, consumer, node, pages.take(idx), runs.take(idx))
+                .map(|(idx, event)| LeasedEventInfo {
+                    activation: activations.take(idx),
+                    ..describe(event, consumer, node, pages.take(idx), runs.take(idx))
                 })
                 .collect(),
             fenced: fenced.iter().map(Token::to_string).collect(),
@@ -290,6 +293,7 @@ fn describe<'a>(
         ticket: ticket.map(|(ticket, _)| ticket.to_string()),
         asked_ms: ticket.map(|(_, asked_ms)| asked_ms),
         answers,
+        activation: None,
         has_steps: delivery.has_steps(),
         is_last_attempt: event.is_last_attempt,
         unchecked_key: match delivery.event.unchecked_key() {

@@ -1,4 +1,4 @@
-//! The open workflow runs that come with a lease. Each saves the client a request.
+//! The open workflow runs that come with a lease, for a client that stores its runs itself. Each saves it a request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,9 +7,8 @@ use bytes::Bytes;
 use serde_json::value::RawValue;
 use tidings_node::credentials::quotas::Reservation;
 use tidings_node::handle::NodeHandle;
-use tidings_node::http_consumers::LeasedEvent;
+use tidings_node::http_consumers::{Consumer, LeasedEvent};
 use tidings_types::layout::entries::Revision;
-use tidings_types::name::GroupName;
 use tidings_types::quota::Quota;
 use tidings_types::workflow::OPEN_RUN_MAP;
 
@@ -28,9 +27,12 @@ impl OpenRuns {
     pub(super) async fn read(
         node: &NodeHandle,
         caller: &Caller,
-        group: &GroupName,
+        Consumer { group, plan, .. }: &Consumer,
         events: &[Arc<LeasedEvent>],
     ) -> Self {
+        if !plan.workflow_specs.is_empty() {
+            return Self::default();
+        }
         let keys = events.iter().enumerate().filter_map(|(idx, it)| Some((idx, key_with_run(it)?)));
         let (indices, keys): (Vec<_>, Vec<_>) = keys.unzip();
         if keys.is_empty() {

@@ -9,7 +9,6 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde_json::value::RawValue;
 use tidings_actors::delivery::activity::Activity;
 use tidings_actors::service::row_edits::{RowEdit, RowEdits};
 use tidings_actors::service::steps::note_unreached;
@@ -20,8 +19,8 @@ use tidings_api::{
     ReportedOutcome, ReportedRunning,
 };
 use tidings_node::http_consumers::{
-    Ack, Attempts, Consumer, EventOutcome, HOLDING_MAX, LeasedEvent, NamedToken, Outcome, Receipt,
-    RunningHandler, Token,
+    Ack, Attempts, Consumer, EventOutcome, HOLDING_MAX, LeasedEvent, NamedToken, Outcome, Plan,
+    Receipt, RunningHandler, Token,
 };
 use tidings_types::layout::entries::MapEntry;
 use tidings_types::limits::KEY_TIMERS_MAX;
@@ -29,12 +28,13 @@ use tidings_types::stack_trace::StackTrace;
 use tidings_types::workflow::{WORKFLOW_TIMER_TYPE, is_reserved};
 
 use crate::api::service_call::{Found, ServiceCall};
+use crate::api::workflows::Host;
 use crate::api::{Api, ApiResult, Call, ok};
 use crate::caller::Caller;
 use crate::consumer::{check_mistakes, within, wrong};
-use crate::emit::{Emitted, HandlerCall};
+use crate::emit::{Effects, Emitted, HandlerCall};
 use crate::limits::{REPORT_BYTES_MAX, REPORT_EMITTED_BYTES_MAX, RETRY_DELAY_MS};
-use crate::payload::value_or_null;
+use crate::payload::{into_bytes, value_or_null};
 use crate::problem::Problem;
 
 /// An outcome whose token is not stale.
@@ -43,8 +43,7 @@ struct Checked<'a> {
     idx: usize,
     event: &'a LeasedEvent,
     body: ReportedOutcome,
-    /// `None` if the outcome has no effects.
-    emitted: Result<Option<Emitted>, Problem>,
+    effects: Result<Effects, Problem>,
 }
 
 pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<ReportResultInfo> {
@@ -88,7 +87,8 @@ async fn apply_here(
 ) -> Result<ReportResultInfo, Problem> {
     let Consumer { group, plan, .. } = attempts.consumer();
     let running = running_handlers(report.running, report.outcomes.len(), attempts);
-    let has_effects = report.outcomes.iter().any(ReportedOutcome::has_effects);
+    let has_effects =
+        !plan.workflow_specs.is_empty() || report.outcomes.iter().any(ReportedOutcome::has_effects);
     let checking = pin!(check_report(report.outcomes, api, caller, attempts));
     // Only effects can make a check wait.
     let checked = if has_effects {
@@ -101,7 +101,7 @@ async fn apply_here(
     let mut refused = Vec::new();
     let mut unreached = Vec::new();
     let now_ms = api.handle().wall_ms();
-    for Checked { idx, event, mut body, emitted } in checked {
+    for Checked { idx, event, mut body, effects } in checked {
         let names = mem::take(&mut body.unreached_steps);
         if event.delivery.has_steps() && (body.steps_unopened || !names.is_empty()) {
             unreached.push((event, names));
@@ -113,12 +113,19 @@ async fn apply_here(
             refused.push(RefusedAckInfo { token, detail: problem.detail().to_owned() });
             problem.detail().to_owned()
         };
-        let outcome = match emitted {
-            Ok(None) => outcome(body, Vec::new(), now_ms),
-            Ok(Some(mut emitted)) => {
+        let outcome = match effects {
+            Ok(Effects::None) => outcome(body, Vec::new(), now_ms),
+            Ok(Effects::Replaced(outcome)) => *outcome,
+            Ok(Effects::Emitted(mut emitted, changes)) => {
                 warnings.append(&mut emitted.warnings);
                 match Box::pin(emitted.seal(group, event, api.publisher(), caller)).await {
-                    Ok(sections) => outcome(body, sections, now_ms),
+                    Ok(sections) => {
+                        let mut ack = ack(body, sections, now_ms);
+                        if let Some(changes) = changes {
+                            ack.edits.extend(changes.entries, changes.timers);
+                        }
+                        Outcome::Ack(ack)
+                    }
                     Err(problem) if plan.workers.is_none() => return Err(problem),
                     Err(problem) => Outcome::WaitForCapacity(refuse(problem)),
                 }
@@ -169,12 +176,13 @@ async fn check_report<'a>(
     let consumer = attempts.consumer();
     let mut checked = Vec::with_capacity(outcomes.len());
     let mut n_bytes = 0;
-    for (idx, body) in outcomes.into_iter().enumerate() {
+    for (idx, mut body) in outcomes.into_iter().enumerate() {
         let Some(event) = attempts.event(idx) else { continue };
         let call = HandlerCall { node: api.handle(), caller, consumer, cause: event };
-        let emitted = check_outcome(&body, call).await;
-        match &emitted {
-            Ok(emitted) => n_bytes += emitted.as_ref().map_or(0, Emitted::n_bytes),
+        let effects = check_outcome(&mut body, Host { api, attempts, idx, call }).await;
+        match &effects {
+            Ok(Effects::Emitted(emitted, _)) => n_bytes += emitted.n_bytes(),
+            Ok(_) => {}
             Err(problem) if consumer.plan.workers.is_some() && is_fault_of_handler(problem) => {}
             Err(problem) => return Err(problem.clone()),
         }
@@ -183,7 +191,7 @@ async fn check_report<'a>(
                 "the emitted events exceed {REPORT_EMITTED_BYTES_MAX} bytes; send several reports"
             )));
         }
-        checked.push(Checked { idx, event, body, emitted });
+        checked.push(Checked { idx, event, body, effects });
     }
     Ok(checked)
 }
@@ -206,16 +214,17 @@ fn is_unstorable(problem: &Problem) -> bool {
 }
 
 /// Checks one outcome, and encodes its emitted events, its asks and its replies.
-async fn check_outcome(
-    body: &ReportedOutcome,
-    call: HandlerCall<'_>,
-) -> Result<Option<Emitted>, Problem> {
+async fn check_outcome(body: &mut ReportedOutcome, host: Host<'_>) -> Result<Effects, Problem> {
+    let call = host.call;
     check_fields(body, call.consumer, call.cause)?;
-    if !body.has_effects() {
-        return Ok(None);
-    }
     // Boxed, so that the future of a plain ack stays small.
-    Box::pin(Emitted::of(body, call)).await.map(Some)
+    if call.cause.is_routed && body.outcome == OutcomeKind::Ack {
+        return Box::pin(host.finish(body)).await;
+    }
+    if !body.has_effects() {
+        return Ok(Effects::None);
+    }
+    Ok(Effects::Emitted(Box::new(Box::pin(Emitted::of(body, call)).await?), None))
 }
 
 /// Checks that the fields fit the outcome and the plan.
@@ -234,6 +243,7 @@ fn check_fields(
         0..=2 * KEY_TIMERS_MAX as u64,
     )?;
     let state = value_or_null("state", body.state.as_deref(), body.state_is_null)?;
+    let mut changed_names = body.maps.keys().chain(body.timers.keys()).chain(&body.cancel_timers);
     let mistakes = [
         (
             body.delay_ms.is_some()
@@ -246,7 +256,7 @@ fn check_fields(
         ),
         (
             body.has_effects() && body.outcome != OutcomeKind::Ack,
-            "only an ack can have emit, replies, asks, state, timers or maps",
+            "only an ack can have emit, replies, asks, state, timers, maps or a turn",
         ),
         (
             body.changes_state() && plan.state_version.is_none(),
@@ -293,6 +303,18 @@ fn check_fields(
         (
             body.timers.keys().any(|name| is_reserved(name)) && !plan.handles(WORKFLOW_TIMER_TYPE),
             "timer names that start with `tidings.` are reserved for workflows",
+        ),
+        (
+            !plan.workflow_specs.is_empty() && changed_names.any(|name| is_reserved(name)),
+            "map and timer names that start with `tidings.` are reserved for workflows",
+        ),
+        (body.turn.is_some() && !event.is_routed, "only an activation can have a turn"),
+        (
+            // Nothing else would wake the run.
+            event.is_routed
+                && Plan::is_fired(event.delivery.event.kind())
+                && matches!(body.outcome, OutcomeKind::Skip | OutcomeKind::DeadLetter),
+            "a run's timer or answers cannot be skipped or dead-lettered; end the run with a turn",
         ),
     ];
     check_mistakes(&mistakes)
@@ -364,8 +386,4 @@ fn ack(body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Ack {
     }
     let state = if body.state_is_null { Some("null".into()) } else { body.state.map(into_bytes) };
     Ack { emitted, state, edits }
-}
-
-pub(super) fn into_bytes(json: Box<RawValue>) -> Bytes {
-    Box::<str>::from(json).into_boxed_bytes().into()
 }

@@ -8,11 +8,11 @@ use tidings_api::{
 use tidings_node::http_consumers::NamedToken;
 use tidings_types::step::{STEP_NAME_BYTES_MAX, Step, StepHistory, StepResult};
 
-use crate::api::reports::into_bytes;
 use crate::api::service_call::{Found, ServiceCall};
 use crate::api::{Api, ApiResult, Call, ok_cleared};
 use crate::consumer::{within, wrong};
 use crate::limits::{COMMAND_BYTES_MAX, REPORT_BYTES_MAX};
+use crate::payload::into_bytes;
 use crate::problem::Problem;
 
 /// The hex digits of the hash of an input.

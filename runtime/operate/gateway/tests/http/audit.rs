@@ -31,6 +31,7 @@ fn every_route_that_changes_the_cluster_is_recorded_without_data() {
         Route::Report,
         Route::OpenSteps,
         Route::RecordStep,
+        Route::ReadActivation,
         Route::StopClient,
         Route::AdvanceTime,
     ];

@@ -34,6 +34,7 @@ mod values;
 mod versions;
 mod work;
 mod workflow_acks;
+mod workflow_turns;
 mod workflows;
 mod wrong_events;
 

@@ -112,8 +112,8 @@ fn allowed(route: Route) -> &'static str {
         ShowCaller | DescribeApi | ExplainCode | StopClient | OpenSocket | CancelEvents => {
             "program stranger metrics viewer reader owner neighbour"
         }
-        Publish | WaitForReply | Lease | Report | OpenSteps | RecordStep | CreateTopic
-        | RegisterSchema | CancelScheduled => "program owner",
+        Publish | WaitForReply | Lease | Report | OpenSteps | RecordStep | ReadActivation
+        | CreateTopic | RegisterSchema | CancelScheduled => "program owner",
         Metrics => "metrics viewer reader owner neighbour",
         ShowService | WaitUntilSettled => "program viewer reader owner neighbour",
         ShowState | ListStates | ReadEntries | ReadAnswers | WaitForRun => "program reader owner",

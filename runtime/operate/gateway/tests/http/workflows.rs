@@ -1,4 +1,4 @@
-//! A node fires a workflow's timers and cancels its runs. These tests play the library's part by hand.
+//! A node fires a workflow's timers and cancels its runs. These tests play a client that stores its runs itself.
 
 use serde_json::{Value, json};
 use tidings_types::limits::KEY_CANCELLATIONS_MAX;
@@ -294,7 +294,7 @@ fn a_rejected_plan_names_the_fix() {
         let answer = node.post(LEASE, &json!({"plan": plan, "wait_ms": 0}).to_string());
         assert!(answer.status >= 400 && answer.text().contains(fix), "{}", answer.text());
     };
-    for (idx, missing) in [(1, "decide.v1"), (2, WORKFLOW_TIMER_TYPE), (3, WORKFLOW_ANSWERS_TYPE)] {
+    for (idx, missing) in [(1, "decide.v1"), (3, WORKFLOW_ANSWERS_TYPE)] {
         let mut plan = plan();
         plan["handlers"].as_array_mut().unwrap().remove(idx);
         rejects(&plan, missing);

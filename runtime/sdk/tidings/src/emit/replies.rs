@@ -40,7 +40,7 @@ impl Emitted {
     }
 
     /// Answers `request` now, if its publisher waits for this service.
-    pub(crate) fn answer(&mut self, body: ReplyBody, request: &Metadata, context: &ServiceContext) {
+    fn answer(&mut self, body: ReplyBody, request: &Metadata, context: &ServiceContext) {
         if !self.is_for_dead_letter
             && wants_reply(&request.delivery, context.service(), &context.former_names)
         {
@@ -101,7 +101,7 @@ impl Emitted {
     }
 
     /// Answers a ticket with a result or a failure. `None` is the void ticket.
-    pub(crate) fn answer_ticket(
+    fn answer_ticket(
         &mut self,
         ticket: Option<Ticket>,
         body: ReplyBody,
@@ -153,7 +153,7 @@ impl Emitted {
         *self.conversation().cell.get_or_insert_with(|| context.publisher().handle.cell_number())
     }
 
-    fn push_reply(&mut self, reply: Result<Reply, String>, cause: &Metadata) {
+    pub(crate) fn push_reply(&mut self, reply: Result<Reply, String>, cause: &Metadata) {
         let pushed = reply.and_then(|reply| {
             let replies = &mut self.conversation().replies;
             replies.push(&reply, &cause.delivery).map_err(|error| error.to_string())?;

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, MutexGuard};
 use tidings_core::worker_batches::entry_view::EntryView;
+use tidings_types::layout::entries::EntryWrites;
 
 use crate::failure::{Failure, Handled};
 use crate::map::UnreadableEntry;
@@ -95,6 +96,17 @@ impl CallEntries {
     /// Whether a read has failed, or has found an unreadable entry.
     pub(crate) fn has_failed_read(&self) -> bool {
         self.with(|work| work.problems.failed_read.is_some() || work.problems.unreadable.is_some())
+    }
+
+    /// Sets and removes entries that need no checks.
+    pub(crate) fn write(&self, writes: &EntryWrites) {
+        self.with(|work| {
+            for (map, of_map) in &writes.maps {
+                for (name, entry) in &of_map.entries {
+                    work.view.set(map, name.clone(), entry.clone());
+                }
+            }
+        });
     }
 
     fn clear_all(&self) {

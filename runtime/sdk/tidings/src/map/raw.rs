@@ -6,16 +6,13 @@ use bytes::Bytes;
 use tidings_actors::cluster::{EntryQuery, EntrySelection};
 use tidings_core::worker_batches::entry_view::{EntryView, Lookup, NameRange, Scan, StoredPage};
 use tidings_types::layout::entries::MapEntry;
-use tidings_types::workflow::is_reserved;
+use tidings_workflow::EntryPage;
 
 use crate::context::ServiceContext;
 use crate::failure::{Failure, Handled};
 use crate::map::UnreadableEntry;
 use crate::map::call::CallEntries;
 use crate::map::reading::{selection_of, take_page};
-
-/// The version of the entries in which workflows store their runs.
-pub(crate) const WORKFLOW_ENTRY_VERSION: u32 = 1;
 
 /// Reads a map's stored entries, with the writes of the running batch laid over them.
 #[derive(Clone, Debug)]
@@ -27,11 +24,6 @@ pub(crate) struct RawMap {
 }
 
 impl RawMap {
-    /// Writes an entry. `None` removes it.
-    pub(crate) fn set(&self, name: String, entry: Option<MapEntry>) {
-        self.view(|view| view.set(self.name, name, entry));
-    }
-
     pub(crate) async fn get(&self, name: &str) -> Handled<Option<MapEntry>> {
         match self.view(|view| view.get(self.name, name)) {
             Lookup::Known(entry) => Ok(entry),
@@ -60,6 +52,19 @@ impl RawMap {
         Ok(scan.into_entries())
     }
 
+    /// Like [`scan`](Self::scan), but it stops after the first read that finds an entry.
+    pub(crate) async fn page(&self, range: NameRange) -> Handled<EntryPage> {
+        let mut scan = Scan::new(range);
+        while !scan.has_entries()
+            && let Some(wanted) = self.view(|view| view.next_page(self.name, &mut scan))
+        {
+            let page = self.read(selection_of(wanted)).await?;
+            self.view(|view| view.add_page(self.name, &mut scan, &page));
+        }
+        let has_more = scan.next_page().is_some();
+        Ok(EntryPage { entries: scan.into_entries(), has_more })
+    }
+
     /// Makes the key wait, even if the handler swallows the returned failure.
     pub(super) fn unreadable(&self, error: UnreadableEntry) -> Failure {
         let failure = Failure::unavailable(error.to_string());
@@ -67,22 +72,6 @@ impl RawMap {
             work.problems.unreadable.get_or_insert(error);
         });
         failure
-    }
-
-    /// Rejects a workflow entry that a newer library has written.
-    fn check_versions(&self, page: StoredPage) -> Handled<StoredPage> {
-        for (name, entry) in &page.entries {
-            if entry.version > WORKFLOW_ENTRY_VERSION && is_reserved(self.name) {
-                let reason = format!(
-                    "it has version {}, but this library reads workflow entries only up to version \
-                     {WORKFLOW_ENTRY_VERSION}; upgrade the tidings library in this service",
-                    entry.version
-                );
-                let error = UnreadableEntry { map: self.name, name: name.clone(), reason };
-                return Err(self.unreadable(error));
-            }
-        }
-        Ok(page)
     }
 
     fn view<T>(&self, look: impl FnOnce(&mut EntryView) -> T) -> T {
@@ -99,7 +88,7 @@ impl RawMap {
             with_state: false,
         };
         match self.context.publisher().handle.read_entries(query).await {
-            Ok(mut reading) => self.check_versions(take_page(&mut reading)),
+            Ok(mut reading) => Ok(take_page(&mut reading)),
             Err(error) => {
                 let reason = format!("the map {} cannot be read: {error}", self.name);
                 self.entries.with(|work| {

@@ -9,10 +9,11 @@ mod waits;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
-use parking_lot::MutexGuard;
-use tidings_types::layout::reply::ReplyBody;
-use tidings_types::limits::{REPLY_BYTES_MAX, STEP_RESULT_BYTES_MAX};
-use tidings_types::workflow::{Cancellation, Operation, Outcome, Record, Run};
+use parking_lot::{Mutex, MutexGuard};
+use tidings_types::limits::STEP_RESULT_BYTES_MAX;
+use tidings_types::step::{Step, StepHistory, StepResult};
+use tidings_types::workflow::{Operation, Outcome, Record, Value, Wait};
+use tidings_workflow::{Candidate, Finished, NewWait, RecordPlace, SignalPlace, SignalReply};
 
 use crate::codec::EncodeError;
 use crate::cx::Cx;
@@ -21,23 +22,29 @@ use crate::outgoing::Outgoing;
 use crate::step::call::CallSteps;
 use crate::step::replay::Replay;
 use crate::step::run::Encoded;
-use crate::workflow::journal::{Journal, new_record, step_of_record, value_of};
-use crate::workflow::routing::{Trigger, Waking};
-use crate::workflow::store::{CANCELLED, RunStore};
+use crate::workflow::host::Host;
+use crate::workflow::new_ask::NewAsk;
 
-pub(super) use waits::{Deadline, NewAsk, SignalFilter};
+pub(super) use waits::SignalFilter;
+
+const CANCELLED: &str = "the run was cancelled";
 
 pub(crate) struct Activation {
-    pub(crate) store: RunStore,
-    /// Its `wait` is taken when the function reaches it, and its `cancellation` stays as stored until the end.
-    pub(crate) run: Run,
+    pub(crate) host: Host,
+    pub(crate) engine: tidings_workflow::Activation,
     pub(super) key: String,
-    trigger: Trigger,
-    journal: Journal,
+    /// The wait at which the run has stopped, until the function reaches it.
+    open_wait: Option<Wait>,
     /// The journal's records that the function has yet to reach, except steps.
     recorded: BTreeMap<String, Record>,
+    /// The signals that were read and not received, and where the others begin.
+    signals: Vec<Candidate>,
+    next_signals: Option<SignalPlace>,
     /// The operations that this activation has finished, except steps.
-    finished: Vec<Record>,
+    finished: Vec<Finished>,
+    replies: Vec<SignalReply>,
+    /// The ask to send. The mutex is never locked. It lets steps share a workflow, although a request need not be `Sync`.
+    pub(crate) new_ask: Mutex<Option<NewAsk>>,
     /// The wait or `once` that has begun and not returned.
     entered: Option<String>,
     /// Set by a wait or by `continue_as_new`. It overrides whatever the function does afterwards.
@@ -47,43 +54,47 @@ pub(crate) struct Activation {
 
 /// How an activation that is acked leaves its run.
 pub(crate) enum Ending {
-    Waiting,
+    Waiting(NewWait),
     /// The next generation's input.
     Continued(String),
-    Completed(Vec<u8>),
+    Completed(String),
     Failed(Failure),
     Cancelled,
-    Terminated,
 }
 
 impl Activation {
-    pub(crate) fn new(mut store: RunStore, waking: Waking) -> Self {
-        let Waking { run, trigger, is_cancel_pending, .. } = waking;
+    pub(crate) fn new(mut host: Host, engine: tidings_workflow::Activation) -> Self {
+        let run = engine.run();
         let replay = Replay {
-            key_prefix: format!("{}/{}", run.seed, run.generation),
+            key_prefix: run.key_prefix(),
             kinds: run.wait.iter().map(|wait| (wait.name.clone(), wait.kind)).collect(),
             is_before_open_wait: run.wait.is_some(),
-            cancellation: run.cancellation.or(is_cancel_pending.then_some(Cancellation::Requested)),
+            cancellation: run.cancellation,
             ..Replay::default()
         };
-        store.cx.steps = OnceLock::from(store.cx.new_steps(Some(replay)));
+        host.cx.steps = OnceLock::from(host.cx.new_steps(Some(replay)));
         Self {
-            key: String::from_utf8_lossy(store.cx.key()).into_owned(),
-            journal: store.journal(&run),
-            store,
-            run,
-            trigger,
+            key: String::from_utf8_lossy(host.cx.key()).into_owned(),
+            open_wait: run.wait.clone(),
+            host,
+            engine,
             recorded: BTreeMap::new(),
+            signals: Vec::new(),
+            next_signals: Some(SignalPlace::default()),
             finished: Vec::new(),
+            replies: Vec::new(),
+            new_ask: Mutex::default(),
             entered: None,
             suspended: None,
             n_received: 0,
         }
     }
 
-    /// Reads the run's journal.
-    pub(crate) async fn load(&mut self) -> Handled {
-        for record in self.journal.load(&self.run).await? {
+    /// Reads the run's journal, and returns the function's argument as JSON.
+    pub(crate) async fn load(&mut self) -> Handled<String> {
+        let all =
+            self.engine.records(self.host.context(), RecordPlace::default(), usize::MAX).await;
+        for record in all.map_err(|error| self.host.fail(error))?.items {
             let name = record.name.clone();
             self.replay().kinds.insert(name.clone(), record.kind);
             if record.kind == Operation::Step {
@@ -92,16 +103,12 @@ impl Activation {
                 self.recorded.insert(name, record);
             }
         }
-        Ok(())
-    }
-
-    /// The function's argument, as JSON.
-    pub(crate) fn input(&self) -> Handled<String> {
-        self.journal.text(&self.run.input)
+        let input = self.engine.input(self.host.context()).await;
+        input.map_err(|error| self.host.fail(error))
     }
 
     pub(super) fn steps(&self) -> &CallSteps {
-        self.store.cx.steps.get().expect("an activation creates its steps")
+        self.host.cx.steps.get().expect("an activation creates its steps")
     }
 
     pub(super) fn replay(&self) -> MutexGuard<'_, Replay> {
@@ -110,7 +117,7 @@ impl Activation {
 
     /// Whether the function has come further than in any earlier activation or attempt. Only a step may call this.
     pub(super) fn is_on_new_ground(&self) -> bool {
-        self.run.wait.is_none() && self.steps().unreached().is_none_or(|names| names.is_empty())
+        self.open_wait.is_none() && self.steps().unreached().is_none_or(|names| names.is_empty())
     }
 
     /// Fails if the activation has ended, or if the function has abandoned an operation.
@@ -199,14 +206,24 @@ impl Activation {
             }
             _ => failure,
         })?;
-        let json = checked(encoded, &format!("the result of {name:?}"), STEP_RESULT_BYTES_MAX)?;
-        self.store.cx.apply()?;
-        let record = Record {
-            value: value_of(&json),
-            ..new_record(name.to_owned(), Operation::Once, self.store.now_ms())
-        };
-        self.finished.push(record.clone());
-        Ok(record)
+        let json = checked(encoded, &format!("the result of {name:?}"))?;
+        // Later steps must not act on a result that the engine would reject.
+        if json.len() > STEP_RESULT_BYTES_MAX {
+            return Err(Failure::unstorable(format!(
+                "the result of {name:?} has {} bytes, and the limit is {STEP_RESULT_BYTES_MAX}; store it elsewhere, \
+                 and pass a reference",
+                json.len()
+            )));
+        }
+        self.host.cx.apply()?;
+        self.finished.push(Finished::Once { name: name.to_owned(), json: json.clone() });
+        let record = self.new_record(name, Operation::Once, Outcome::Succeeded);
+        Ok(Record { value: Value::of_json(json), ..record })
+    }
+
+    /// What the function sees of an operation that has just finished.
+    fn new_record(&self, name: &str, kind: Operation, outcome: Outcome) -> Record {
+        Record { outcome, ..Record::new(name.to_owned(), kind, self.host.now_ms()) }
     }
 
     /// Runs a built-in `once` that has no result.
@@ -214,8 +231,8 @@ impl Activation {
         let result = self.enter(name, Operation::Once).and_then(|record| {
             if record.is_none() {
                 effect(self)?;
-                let now_ms = self.store.now_ms();
-                self.finished.push(new_record(name.to_owned(), Operation::Once, now_ms));
+                self.finished
+                    .push(Finished::Once { name: name.to_owned(), json: "null".to_owned() });
             }
             Ok(())
         });
@@ -224,7 +241,7 @@ impl Activation {
 
     pub(super) fn emit(&mut self, name: &str, event: &dyn Outgoing) {
         self.effect(name, |activation| {
-            let Cx { emitted, metadata, context, .. } = activation.store.event_cx();
+            let Cx { emitted, metadata, context, .. } = activation.host.event_cx();
             emitted.push(event, None, metadata, context);
             Ok(())
         });
@@ -232,11 +249,10 @@ impl Activation {
 
     /// Answers a received signal's caller, if one still waits.
     pub(super) fn reply(&mut self, receive_name: &str, ticket: Option<&str>, reply: Encoded) {
-        self.effect(&format!("{receive_name}/reply"), |Self { run, store, .. }| {
-            let tickets = &mut run.signal_tickets;
-            if let Some(idx) = tickets.iter().position(|open| Some(open.as_str()) == ticket) {
-                let json = checked(reply, "the reply to a signal", REPLY_BYTES_MAX)?;
-                store.answer(&tickets.remove(idx), ReplyBody::Json(str::from_utf8(&json)?.into()));
+        self.effect(&format!("{receive_name}/reply"), |activation| {
+            if let Some(ticket) = ticket {
+                let json = checked(reply, "the reply to a signal")?;
+                activation.replies.push(SignalReply { ticket: ticket.to_owned(), json });
             }
             Ok(())
         });
@@ -244,27 +260,39 @@ impl Activation {
 
     /// Fails if the function has arrived at `place` without passing the run's open wait.
     fn check_reached_open_wait(&self, place: &str) -> Handled {
-        let Some(open) = &self.run.wait else { return Ok(()) };
-        Err(Failure::unstorable(format!(
-            "it is waiting at {:?}, but the function reached {place} without that wait; restore the wait, and guard the \
-             change with `patched`",
-            open.name
-        )))
+        self.open_wait
+            .as_ref()
+            .map_or(Ok(()), |open| Err(Failure::unstorable(open.missed_at(place))))
     }
 }
 
-/// The JSON of `subject`, unless it cannot be stored.
-fn checked(encoded: Encoded, subject: &str, n_bytes_max: usize) -> Handled<Vec<u8>> {
+/// The JSON of `subject`, unless it could not be encoded.
+fn checked(encoded: Encoded, subject: &str) -> Handled<String> {
     let json = encoded.map_err(|EncodeError { reason }| {
         Failure::unstorable(format!("{subject} cannot be encoded: {reason}"))
     })?;
-    if json.len() > n_bytes_max {
-        return Err(Failure::unstorable(format!(
-            "{subject} has {} bytes, and the limit is {n_bytes_max}; store it elsewhere, and pass a reference",
-            json.len()
-        )));
+    Ok(String::from_utf8(json)?)
+}
+
+fn step_of_record(record: Record) -> Step {
+    let result = match record.outcome {
+        Outcome::Succeeded => StepResult::Value(record.json().to_owned().into()),
+        Outcome::Cancelled => StepResult::Cancelled,
+        Outcome::Failed | Outcome::TimedOut => StepResult::Failed(record.step_error()),
+    };
+    Step {
+        name: record.name,
+        input_hash: record.input_hash.and_then(|hash| u64::from_str_radix(&hash, 16).ok()),
+        result,
+        started_ms: record.started_ms,
+        duration_ms: record.duration_ms,
+        attempt: 1,
+        history: StepHistory {
+            is_outcome_unknown: record.outcome_unknown,
+            is_handled: true,
+            ..StepHistory::default()
+        },
     }
-    Ok(json)
 }
 
 /// The rule error for a recorded value that a deploy can no longer decode.

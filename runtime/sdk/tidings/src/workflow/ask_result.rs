@@ -1,13 +1,11 @@
 //! The recorded results of a workflow's ask, and the error for those without a reply.
 
-use serde_json::value::RawValue;
 use thiserror::Error;
-use tidings_types::answer::Answer;
 use tidings_types::workflow::AskResult;
 
 use crate::answers::NoAnswer;
 use crate::codec::Json;
-use crate::failure::{Failure, Handled};
+use crate::failure::Failure;
 use crate::publish::Request;
 
 /// A reply as JSON, or why there is none.
@@ -46,25 +44,6 @@ impl Failure {
     pub fn ask_failed(&self) -> Option<&AskFailed> {
         self.error()?.downcast_ref()
     }
-}
-
-/// The stored form of an answer. `None` is a timeout.
-pub(super) fn result_of(answer: Option<Answer>) -> Handled<AskResult> {
-    let mut reply = None;
-    let (outcome, error) = match answer {
-        Some(Answer::Replied(json)) => {
-            reply = serde_json::from_str::<Option<Box<RawValue>>>(&json)?;
-            ("replied", None)
-        }
-        Some(Answer::Failed(error)) => ("failed", Some(error.to_string())),
-        Some(Answer::DeadLetter(error)) => ("dead_letter", Some(error.to_string())),
-        Some(Answer::NoReply) => ("no_reply", None),
-        Some(Answer::Expired) => ("expired", None),
-        Some(Answer::Cancelled) => ("cancelled", None),
-        Some(Answer::Unavailable) => ("unavailable", None),
-        None => ("timeout", None),
-    };
-    Ok(AskResult { outcome: outcome.to_owned(), reply, error })
 }
 
 pub(super) fn outcome_of(result: &AskResult) -> RawOutcome {

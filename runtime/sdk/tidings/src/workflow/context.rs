@@ -12,7 +12,9 @@ use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tidings_types::seam::millis;
 use tidings_types::workflow::Record;
+use tidings_workflow::WaitEnd;
 use uuid::{Builder, Uuid};
 
 use crate::codec::Json;
@@ -23,7 +25,6 @@ use crate::publish::wall_ms;
 use crate::step::Step;
 use crate::step::run::encode;
 use crate::workflow::activation::{Activation, unfit};
-use crate::workflow::journal::json_of;
 use crate::workflow::once_cx::OnceCx;
 
 pub use ask::Ask;
@@ -44,7 +45,7 @@ impl Workflow {
 
     /// The run's ID, which is its start event's ID.
     pub fn run_id(&self) -> &str {
-        &self.activation.run.id
+        &self.activation.engine.run().id
     }
 
     /// Runs a call and records its result, exactly like [`Cx::step`](crate::cx::Cx::step). The idempotency key derives
@@ -66,7 +67,7 @@ impl Workflow {
         if let Err(reason) = self.activation.check_running() {
             self.activation.steps().active.suspend(reason);
         }
-        self.activation.store.cx.step(name, call)
+        self.activation.host.cx.step(name, call)
     }
 
     /// Suspends the run for `duration`, without holding a worker. A deploy does not change an open sleep's deadline.
@@ -74,7 +75,7 @@ impl Workflow {
     /// # Errors
     /// Only if the run is [cancelled](crate::workflow#cancellation).
     pub async fn sleep(&mut self, name: impl Into<String>, duration: Duration) -> Handled {
-        self.sleep_until_ms(name.into(), self.activation.deadline_ms(duration)).await
+        self.sleep_to(name.into(), WaitEnd::After { delay_ms: millis(duration) }).await
     }
 
     /// Suspends the run until `time`, by the cluster's clock. If that has passed, the run commits and continues.
@@ -82,11 +83,11 @@ impl Workflow {
     /// # Errors
     /// Only if the run is [cancelled](crate::workflow#cancellation).
     pub async fn sleep_until(&mut self, name: impl Into<String>, time: SystemTime) -> Handled {
-        self.sleep_until_ms(name.into(), wall_ms(time)).await
+        self.sleep_to(name.into(), WaitEnd::At { time_ms: wall_ms(time) }).await
     }
 
-    async fn sleep_until_ms(&mut self, name: String, until_ms: u64) -> Handled {
-        let slept = self.activation.sleep(&name, until_ms);
+    async fn sleep_to(&mut self, name: String, end: WaitEnd) -> Handled {
+        let slept = self.activation.sleep(&name, end);
         let record = self.activation.leave(slept).await;
         self.activation.raise_if_cancelled(&record)
     }
@@ -118,7 +119,7 @@ impl Workflow {
     ) -> Handled<T> {
         let name = name.into();
         let record = self.activation.enter_once(&name).transpose().unwrap_or_else(|| {
-            let returned = change(&mut self.activation.store.cx);
+            let returned = change(&mut self.activation.host.cx);
             self.activation.finish_once(&name, returned.map(|value| encode(&value)))
         });
         self.leave_once(record).await
@@ -137,7 +138,7 @@ impl Workflow {
         let record = match self.activation.enter_once(&name).transpose() {
             Some(record) => record,
             None => {
-                let returned = change(&mut self.activation.store.cx).await;
+                let returned = change(&mut self.activation.host.cx).await;
                 self.activation.finish_once(&name, returned.map(|value| encode(&value)))
             }
         };
@@ -149,7 +150,7 @@ impl Workflow {
         record: Handled<Record>,
     ) -> Handled<T> {
         let value = record.and_then(|record| {
-            let json = json_of(&record).as_bytes();
+            let json = record.json().as_bytes();
             if let Some(rename) = Rename::find(json, rewrite::<T>) {
                 return Err(unfit(&record.name, &rename.to_string()));
             }
@@ -169,7 +170,7 @@ impl Workflow {
     /// # Errors
     /// None in practice: a recorded value is a step that is never cancelled, and whose call cannot fail.
     pub async fn now(&self, name: impl Into<String>) -> Handled<SystemTime> {
-        let now_ms = self.value(name.into(), |activation| activation.store.now_ms()).await?;
+        let now_ms = self.value(name.into(), |activation| activation.host.now_ms()).await?;
         Ok(SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms))
     }
 
@@ -229,17 +230,17 @@ impl Workflow {
         F: FnOnce() -> T + Send + 'static,
         T: Send + 'static,
     {
-        self.activation.store.cx.blocking(call)
+        self.activation.host.cx.blocking(call)
     }
 
     /// Reports progress until the next wait, like [`Cx::progress`](crate::cx::Cx::progress).
     pub fn progress(&self, done: u64, total: u64) {
-        self.activation.store.cx.progress(done, total);
+        self.activation.host.cx.progress(done, total);
     }
 
     /// Describes the current work, like [`Cx::progress_message`](crate::cx::Cx::progress_message).
     pub fn progress_message(&self, text: impl Into<String>) {
-        self.activation.store.cx.progress_message(text);
+        self.activation.host.cx.progress_message(text);
     }
 }
 

@@ -17,14 +17,6 @@ pub enum IfRunning {
     Skip,
 }
 
-/// A workflow's event types and options.
-#[derive(Clone, Debug)]
-pub(crate) struct WorkflowSpec {
-    pub(crate) start: EventType,
-    pub(crate) signals: Vec<EventType>,
-    pub(crate) if_running: IfRunning,
-}
-
 /// Checks that an event's payload decodes, and agrees with a key that a bridge has guessed.
 pub(crate) type CheckPayload = fn(&records::Event) -> Result<(), DecodeError>;
 
@@ -43,17 +35,6 @@ impl InputType {
             is_unordered: E::IS_UNORDERED,
             check: |stored| decode_for_state::<E>(stored).map(drop),
         }
-    }
-}
-
-impl WorkflowSpec {
-    pub(crate) fn starts_with(&self, event_type: &str) -> bool {
-        has_version(self.start, event_type)
-    }
-
-    /// The signal type that decodes this wire name, if the workflow receives it.
-    pub(super) fn signal(&self, event_type: &str) -> Option<EventType> {
-        self.signals.iter().copied().find(|&signal| has_version(signal, event_type))
     }
 }
 

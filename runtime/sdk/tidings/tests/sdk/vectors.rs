@@ -50,20 +50,4 @@ fn limits_match_the_shared_vectors() {
         "EVENT_STEPS_MAX": limits::EVENT_STEPS_MAX,
     });
     assert_eq!(limits, vectors("limits"));
-    let format = json!({
-        "RUN_KEPT_MS": workflow::RUN_KEPT_MS,
-        "TOMBSTONE_KEPT_MS": workflow::TOMBSTONE_KEPT_MS,
-        "EARLY_SIGNAL_KEPT_MS": workflow::EARLY_SIGNAL_KEPT_MS,
-        "QUEUED_RUNS_MAX": workflow::QUEUED_RUNS_MAX,
-        "SIGNALS_MAX": workflow::SIGNALS_MAX,
-        "SIGNAL_BYTES_MAX": workflow::SIGNAL_BYTES_MAX,
-        "RECORDS_MAX": workflow::RECORDS_MAX,
-        "JOURNAL_BYTES_MAX": workflow::JOURNAL_BYTES_MAX,
-        "TAIL_BYTES_MAX": workflow::TAIL_BYTES_MAX,
-        "PAGE_BYTES_MAX": workflow::PAGE_BYTES_MAX,
-        "INLINE_VALUE_BYTES_MAX": workflow::INLINE_VALUE_BYTES_MAX,
-        "INLINE_TOTAL_BYTES_MAX": workflow::INLINE_TOTAL_BYTES_MAX,
-        "CHUNK_BYTES": workflow::CHUNK_BYTES,
-    });
-    assert_eq!(format, vectors("workflow_format"));
 }

@@ -131,8 +131,9 @@ impl Service for Flows {
     const NAME: &'static str = FLOWS;
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
+        let nap = Self::nap.receives::<Stop>().if_running(IfRunning::Skip).keep_for(3.days());
         plan.workflow(Self::run.receives::<Say>().receives::<Stop>())
-            .workflow(Self::nap.receives::<Stop>().if_running(IfRunning::Skip).not_cancellable())
+            .workflow(nap.not_cancellable())
             .on(Self::add)
             .on(Self::ping)
     }

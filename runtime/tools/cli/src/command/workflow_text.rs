@@ -23,7 +23,7 @@ pub(super) fn run_command(verb: &str, service: &str, key: &str, id: &str) -> Str
 pub(super) fn counts(runs: RunCounts) -> String {
     let [open, queued, finished, failed] =
         [runs.open, runs.queued, runs.finished, runs.failed].map(count);
-    format!("{open} open   {queued} queued   {finished} finished in the last day ({failed} failed)")
+    format!("{open} open   {queued} queued   {finished} finished recently ({failed} failed)")
 }
 
 pub(super) fn cells(service: &str, run: &RunInfo, now_ms: u64) -> Vec<String> {

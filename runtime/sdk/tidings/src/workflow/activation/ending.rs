@@ -1,50 +1,41 @@
-//! The end of an activation: what the function's result means for its run, and what the ack stores.
+//! The end of an activation: what the function's result means for its run, as a turn for the engine.
 
 use std::convert::Infallible;
 use std::mem;
 
-use serde_json::value::RawValue;
-use tidings_types::layout::acks::cut_message;
-use tidings_types::limits::{REPLY_BYTES_MAX, TRANSACTION_BYTES_MAX};
-use tidings_types::workflow::{
-    Cancellation, Expiry, Operation, Outcome, Record, RunState, Value, WAKE_TIMER,
-};
+use tidings_types::workflow::{Cancellation, Operation};
+use tidings_workflow::{Finished, Turn};
 
 use super::{Activation, Ending, checked};
 use crate::failure::{Failure, FailureAction, Handled};
 use crate::outgoing::Outgoing;
 use crate::step::replay::changed_kind;
 use crate::step::run::Encoded;
-use crate::workflow::journal::{new_record, record_of_step};
-use crate::workflow::routing::Trigger;
-use crate::workflow::store::CANCELLED;
 
 impl Activation {
     pub(crate) fn continue_as_new(&mut self, event: &dyn Outgoing) -> Handled<Infallible> {
         self.check_running()?;
         self.check_reached_open_wait("`continue_as_new`")?;
-        // Otherwise a loop that swallows its cancellation would run forever.
-        if self.replay().cancellation == Some(Cancellation::Raised) {
-            return Err(self.suspend(Ending::Cancelled));
-        }
-        let start = self.store.spec_of(&self.run)?.start;
+        let start_type = self.start_type();
         let mut key = String::new();
         event.write_key(&mut key);
-        if event.event_type().name != start.name || key != self.key {
+        if event.event_type().name != start_type || key != self.key {
             return Err(Failure::unstorable(format!(
-                "`continue_as_new` needs a {} event with the run's own key; emit an event to start another run",
-                start.name
+                "`continue_as_new` needs a {start_type} event with the run's own key; emit an event to start another run"
             )));
         }
         let mut json = Vec::new();
         let written = event.write_payload(&mut json);
         let encoded =
             written.and_then(|()| event.round_trip(&json, &mut Vec::new())).map(|()| json);
-        let json = checked(encoded, "the input of `continue_as_new`", TRANSACTION_BYTES_MAX)?;
-        // The run may have started with an earlier version of the type.
-        self.run.workflow = start.name.to_owned();
-        self.run.topic = start.topic.to_owned();
-        Err(self.suspend(Ending::Continued(String::from_utf8(json)?)))
+        Err(self.suspend(Ending::Continued(checked(encoded, "the input of `continue_as_new`")?)))
+    }
+
+    /// The newest version of the run's start type.
+    pub(crate) fn start_type(&self) -> &str {
+        let workflow = &self.engine.run().workflow;
+        let spec = self.host.specs.iter().find(|spec| spec.starts_with(workflow));
+        spec.expect("only a run with a workflow is activated").start_type()
     }
 
     /// Decides how the activation ends. An error fails the attempt, and nothing is committed.
@@ -53,10 +44,12 @@ impl Activation {
             return Ok(ending);
         }
         let ending = match self.check_running().and(returned) {
-            Ok(encoded) => Ending::Completed(checked(encoded, "the result", REPLY_BYTES_MAX)?),
+            Ok(encoded) => Ending::Completed(checked(encoded, "the result")?),
             Err(failure) => self.ending_after(failure)?,
         };
-        self.check_reached_open_wait("its end")?;
+        if !matches!(ending, Ending::Cancelled) {
+            self.check_reached_open_wait("its end")?;
+        }
         Ok(ending)
     }
 
@@ -79,89 +72,36 @@ impl Activation {
         }
     }
 
-    /// Writes the run and its journal for the ack.
-    pub(crate) async fn save(&mut self, ending: &Ending) -> Handled {
-        let cancellation = self.replay().cancellation;
-        self.run.cancellation = cancellation;
-        if let Ending::Continued(input) = ending {
-            self.begin_generation(input.clone()).await?;
-        } else {
-            let records = self.new_records().await?;
-            self.journal.append(&mut self.run, records).await?;
-            // A run that has outgrown its journal can still end.
-            if matches!(ending, Ending::Waiting) {
-                self.journal.check_limits()?;
-            }
-            self.store.chunks = self.journal.take_chunks();
-        }
-        let Self { store, run, trigger, .. } = self;
-        match ending {
-            Ending::Waiting | Ending::Continued(_) => {
-                store.save(run);
-                if let Trigger::Signal(signal) = trigger {
-                    store.buffer(signal, Some(run)).await?;
-                }
-                return Ok(());
-            }
-            Ending::Completed(json) => {
-                run.state = RunState::Completed;
-                run.result = serde_json::from_slice::<Option<Box<RawValue>>>(json)?;
-            }
-            Ending::Failed(failure) => {
-                run.state = RunState::Failed;
-                run.error = Some(cut_message(&failure.to_string()).to_owned());
-            }
-            Ending::Cancelled | Ending::Terminated => {
-                run.state = RunState::Cancelled;
-                run.error = Some(CANCELLED.to_owned());
-            }
-        }
-        if let Trigger::Signal(signal) = trigger {
-            store.fail_unreceived(signal);
-        }
-        store.finish_open(run).await
-    }
-
-    async fn begin_generation(&mut self, input: String) -> Handled {
-        let Self { store, run, .. } = self;
-        let now_ms = store.now_ms();
-        if run.has_journal {
-            store.add_expiry(run, Expiry::Journal, now_ms).await?;
-        }
-        run.generation += 1;
-        run.has_journal = false;
-        run.tail.clear();
-        run.input = Value::Json(input);
-        store.set_timer(WAKE_TIMER, Some(now_ms));
-        store.save_unstarted(run).await
-    }
-
-    /// Ends the run without calling its function. The timeline keeps the wait at which it stopped.
-    pub(crate) fn terminate(&mut self) -> Ending {
-        if let Some(wait) = self.run.wait.take() {
-            self.finished.push(Record {
-                outcome: Outcome::Cancelled,
-                duration_ms: self.store.now_ms().saturating_sub(wait.started_ms),
-                ..new_record(wait.name, wait.kind, wait.started_ms)
-            });
-        }
-        Ending::Terminated
-    }
-
-    /// All that this event has finished, in the function's order. That includes steps which only an earlier attempt
-    /// reached, so that a rollback does not repeat them.
-    async fn new_records(&mut self) -> Handled<Vec<Record>> {
-        let mut steps = self.steps().finished(self.store.cx.delivery.has_steps()).await?;
+    /// The turn that ends like this.
+    pub(crate) async fn turn(&mut self, ending: Ending) -> Handled<Turn> {
+        let mut steps = self.steps().finished(self.host.cx.delivery.has_steps()).await?;
         steps.retain(|name, _| !self.replay().kinds.contains_key(name));
-        let mut records = mem::take(&mut self.finished);
-        let open = self.run.wait.iter().map(|wait| (&wait.name, wait.kind));
-        for (name, kind) in records.iter().map(|record| (&record.name, record.kind)).chain(open) {
+        let mut finished = mem::take(&mut self.finished);
+        let waiting = if let Ending::Waiting(wait) = &ending { Some(wait) } else { None };
+        let others = finished.iter().map(|operation| (operation.name(), operation.kind()));
+        for (name, kind) in others.chain(waiting.map(|wait| (wait.name.as_str(), wait.kind))) {
             if steps.contains_key(name) {
                 return Err(changed_kind(name, Operation::Step, kind));
             }
         }
-        records.extend(steps.into_values().map(record_of_step));
-        records.sort_by_cached_key(|it| (self.steps().position(&it.name), it.started_ms));
-        Ok(records)
+        let mut steps: Vec<_> = steps.into_values().collect();
+        steps.sort_by_key(|step| step.started_ms);
+        finished.extend(steps.iter().map(|step| Finished::Step { name: step.name.clone() }));
+        finished.sort_by_cached_key(|operation| self.steps().position(operation.name()));
+        self.host.steps = Some(steps);
+        let has_raised_cancellation = self.replay().cancellation == Some(Cancellation::Raised);
+        let ending = match ending {
+            Ending::Waiting(wait) => tidings_workflow::Ending::Waiting(wait),
+            Ending::Continued(input) => tidings_workflow::Ending::Continued(input),
+            Ending::Completed(result) => tidings_workflow::Ending::Completed(result),
+            Ending::Failed(failure) => tidings_workflow::Ending::Failed(failure.to_string()),
+            Ending::Cancelled => tidings_workflow::Ending::Cancelled(None),
+        };
+        Ok(Turn {
+            finished,
+            replies: mem::take(&mut self.replies),
+            has_raised_cancellation,
+            ending,
+        })
     }
 }

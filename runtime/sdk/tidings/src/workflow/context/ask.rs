@@ -14,9 +14,9 @@ use crate::codec::{DecodeError, Json};
 use crate::failure::{Handled, StepFailed};
 use crate::outgoing::Outgoing;
 use crate::publish::Request;
-use crate::workflow::activation::{Activation, NewAsk, unfit};
+use crate::workflow::activation::{Activation, unfit};
 use crate::workflow::ask_result::{AskFailed, RawOutcome, outcome_of};
-use crate::workflow::journal::json_of;
+use crate::workflow::new_ask::NewAsk;
 
 type Decode<T> = fn(Vec<RawOutcome>) -> Result<T, DecodeError>;
 
@@ -104,9 +104,9 @@ impl<'a, T: Send + 'a> IntoFuture for Ask<'a, T> {
     type IntoFuture = BoxFuture<'a, Handled<T>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Self { activation, ask, is_settled, decode } = self;
+        let Self { activation, mut ask, is_settled, decode } = self;
         Box::pin(async move {
-            let outcomes = wait(activation, &ask, is_settled).await?;
+            let outcomes = wait(activation, &mut ask, is_settled).await?;
             let decoded = decode(outcomes).map_err(|error| unfit(&ask.name, &error.reason));
             Ok(activation.leave(decoded).await)
         })
@@ -126,12 +126,13 @@ fn erase(request: impl Request) -> Box<dyn Outgoing + Send> {
 /// Returns one outcome for each request, or the failure that the function sees.
 async fn wait(
     activation: &mut Activation,
-    ask: &NewAsk,
+    ask: &mut NewAsk,
     is_settled: bool,
 ) -> Handled<Vec<RawOutcome>> {
-    let asked = activation.ask(ask).await;
+    let asked = activation.ask(ask);
     let record = activation.leave(asked).await;
-    let results = activation.leave(recorded_outcomes(&record, ask)).await;
+    let results = recorded_outcomes(&record, ask);
+    let results = activation.leave(results).await;
     let is_cancelled = record.outcome == Outcome::Cancelled;
     let outcome = match results.iter().find_map(|result| result.as_ref().err()) {
         _ if is_cancelled => NoAnswer::Cancelled,
@@ -154,7 +155,7 @@ async fn wait(
 
 fn recorded_outcomes(record: &Record, ask: &NewAsk) -> Handled<Vec<RawOutcome>> {
     let results =
-        serde_json::from_str::<Option<Vec<AskResult>>>(json_of(record))?.unwrap_or_default();
+        serde_json::from_str::<Option<Vec<AskResult>>>(record.json())?.unwrap_or_default();
     if record.outcome != Outcome::Cancelled && results.len() != ask.requests.len() {
         return Err(ask.changed_requests());
     }

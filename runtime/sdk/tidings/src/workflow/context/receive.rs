@@ -5,15 +5,16 @@ use std::ops::Deref;
 use std::time::{Duration, SystemTime};
 
 use tidings_actors::cluster::BoxFuture;
+use tidings_types::seam::millis;
 use tidings_types::workflow::{self as stored, Outcome};
+use tidings_workflow::WaitEnd;
 
 use super::Workflow;
 use crate::codec::{DecodeError, to_json};
 use crate::event::{Event, EventType, decode_as};
 use crate::failure::Handled;
 use crate::publish::{Request, wall_ms};
-use crate::workflow::activation::{Activation, Deadline, SignalFilter, unfit};
-use crate::workflow::journal::json_of;
+use crate::workflow::activation::{Activation, SignalFilter, unfit};
 use crate::workflow::spec::has_version;
 
 /// An event that a workflow has [received](Workflow::receive). It dereferences to that event.
@@ -61,7 +62,7 @@ pub struct Receive<'a, T: Receivable> {
 #[must_use = "a workflow only waits if this is awaited"]
 pub struct ReceiveWithin<'a, T: Receivable> {
     receive: Receive<'a, T>,
-    deadline: Deadline,
+    deadline: WaitEnd,
 }
 
 impl Workflow {
@@ -90,16 +91,16 @@ impl<'a, T: Receivable> Receive<'a, T> {
 
     /// Gives up after `timeout`. The log's order decides a race between the signal and the timeout.
     pub fn timeout(self, timeout: Duration) -> ReceiveWithin<'a, T> {
-        ReceiveWithin { receive: self, deadline: Deadline::After(timeout) }
+        ReceiveWithin { receive: self, deadline: WaitEnd::After { delay_ms: millis(timeout) } }
     }
 
     /// Gives up at `time`, and never takes a signal that was sent after it. Use this when a loop shares one deadline, as
     /// in an auction: after an outage, timely signals still count and late ones don't.
     pub fn until(self, time: SystemTime) -> ReceiveWithin<'a, T> {
-        ReceiveWithin { receive: self, deadline: Deadline::At { time_ms: wall_ms(time) } }
+        ReceiveWithin { receive: self, deadline: WaitEnd::At { time_ms: wall_ms(time) } }
     }
 
-    async fn run(self, deadline: Option<Deadline>) -> Handled<Option<T::Output>> {
+    async fn run(self, deadline: Option<WaitEnd>) -> Handled<Option<T::Output>> {
         let Self { activation, name, filters } = self;
         let decode = |event_type: &str, json: &str, ticket: &Option<String>| {
             let signal = Signal { event: json, name: name.clone(), ticket: ticket.clone() };
@@ -115,7 +116,7 @@ impl<'a, T: Receivable> Receive<'a, T> {
         activation.raise_if_cancelled(&record)?;
         let signal = if record.outcome != Outcome::TimedOut {
             let event_type = record.event_type.as_deref().unwrap_or_default();
-            let decoded = decode(event_type, json_of(&record), &record.ticket);
+            let decoded = decode(event_type, record.json(), &record.ticket);
             decoded.map(Some).map_err(|error| unfit(&name, &error.reason))
         } else if deadline.is_some() {
             Ok(None)

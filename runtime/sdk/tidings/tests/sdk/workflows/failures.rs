@@ -123,14 +123,14 @@ async fn a_mistake_pauses_its_run_until_it_is_fixed() {
         ("once type", "does not match"),
         ("repeated", "used twice"),
         ("repeated inner", "used twice"),
-        ("undeclared", "`.receives"),
+        ("undeclared", "add it with `receives`"),
         ("deadlock", "deadlock"),
         ("other key", "own key"),
         ("large result", "70002 bytes"),
         ("fatal once", "cannot end the run"),
         ("step in once", "inside a `once`"),
         ("reserved timer", "reserved"),
-        ("endless", "call `continue_as_new`"),
+        ("endless", "continue as new"),
     ] {
         runs.push((it.start_for(mistake, "").await, error));
     }

@@ -83,14 +83,55 @@ async fn a_key_keeps_nothing_of_its_runs_in_the_end() {
             it.n_entries(EXPIRY_MAP).await,
         ]
     };
-    it.node.advance(23.hours()).await;
+    it.node.advance(167.hours()).await;
     assert_eq!(sizes().await, [200; 3]);
     it.node.advance(2.hours()).await;
     assert_eq!(sizes().await, [0, 0, 1], "only the tombstone is left");
     it.start("").await;
     assert_eq!(sizes().await, [1; 3], "a run replaces the tombstone");
-    it.node.advance(92.days()).await;
+    it.node.advance(98.days()).await;
     assert_eq!(sizes().await, [0; 3]);
+}
+
+/// The failed run has more journal entries than one checkpoint deletes, and the new run uses the same names.
+#[tokio::test]
+async fn a_failed_run_stays_visible_for_a_week_unless_its_id_is_reused() {
+    let it = Fixture::new(script!(|_, start, wf| {
+        for n in 0..600 {
+            wf.once(n.to_string(), |_| Ok(format!("{n} {}", start.text.repeat(100)))).await?;
+        }
+        if start.text == "fail" {
+            return Err(Failure::fatal("no"));
+        }
+        wf.sleep("nap", 10.days()).await?;
+        wf.once("599 again", |_| Ok(start.text)).await
+    }))
+    .await;
+    let kept = it.node.start_workflow(FLOWS, start("bob", "fail").with_id("order-0")).await;
+    let reused = it.node.start_workflow(FLOWS, start("ann", "fail").with_id("order-1")).await;
+    it.node.advance(23.hours()).await;
+    assert_failed(it.try_ask(start("ann", "early").with_id("order-1")).await, "no");
+    it.node.advance(2.hours()).await;
+    assert_eq!(reused.status().await.unwrap(), RunStatus::Failed);
+    it.node.publish(start("ann", "second").with_id("order-1")).await;
+    it.node.advance(5.days()).await;
+    assert_eq!(kept.status().await.unwrap(), RunStatus::Failed);
+    assert_eq!(it.n_entries(FAILED_MAP).await, 0);
+    it.node.advance(4.days()).await;
+    assert!(matches!(kept.status().await, Err(RunError::Lookup(RunLookupError::NotFound { .. }))));
+    assert_eq!(reused.status().await.unwrap(), RunStatus::Waiting);
+    it.node.advance(25.hours()).await;
+    assert_eq!(outcome(&reused).await, "second");
+}
+
+#[tokio::test]
+async fn a_workflow_chooses_how_long_its_runs_are_kept() {
+    let it = Fixture::new(LISTENER).await;
+    let run = it.node.start_workflow(FLOWS, Nap { key: ann() }).await;
+    it.node.advance(3.days()).await;
+    assert_eq!(run.status().await.unwrap(), RunStatus::Completed);
+    it.node.advance(2.hours()).await;
+    assert!(matches!(run.status().await, Err(RunError::Lookup(RunLookupError::NotFound { .. }))));
 }
 
 /// The second node stands for a restored cluster, which gets the same start at a later time.

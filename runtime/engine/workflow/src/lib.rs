@@ -1,0 +1,21 @@
+//! The workflow engine: it decides what an event means for its key's runs, without I/O or a clock.
+//!
+//! A host calls [`route`]. If that yields an [`Activation`], a library calls the run's function and reports a [`Turn`].
+//! Either way, the host gets [`Changes`] to commit with the event.
+
+mod activation;
+mod changes;
+mod context;
+mod error;
+mod journal;
+mod routing;
+mod runs;
+mod table;
+mod turn;
+
+pub use activation::{Activation, Candidate, Page, RecordPlace, SignalPlace};
+pub use changes::{Changes, Children, ExpiredSignal};
+pub use context::{Context, EntryPage, Reader};
+pub use error::EngineError;
+pub use routing::{Routed, route};
+pub use turn::{Ending, Finished, NewWait, SignalReply, Turn, WaitEnd, changed_ask};

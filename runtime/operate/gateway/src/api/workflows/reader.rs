@@ -1,0 +1,118 @@
+//! Reads a leased event's key for the workflow engine.
+
+use std::fmt::Display;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tidings_actors::cluster::{EntryQuery, EntrySelection, ReadStateError};
+use tidings_core::worker_batches::entry_view::NameRange;
+use tidings_types::ask::{AnswersPage, AnswersQuery};
+use tidings_types::layout::entries::{ExpectedRevision, MapEntry};
+use tidings_types::layout::row::Row;
+use tidings_types::step::Step;
+use tidings_types::workflow::JOURNAL_BYTES_MAX;
+use tidings_workflow::{EngineError, EntryPage, Reader};
+
+use crate::api::workflows::Host;
+use crate::emit::HandlerCall;
+
+type Read<'a, T> = BoxFuture<'a, Result<T, EngineError>>;
+
+pub(super) struct KeyReader<'a> {
+    pub(super) host: Host<'a>,
+    /// The steps that the client's turn has copied.
+    steps: Option<Vec<Step>>,
+}
+
+impl<'a> KeyReader<'a> {
+    pub(super) const fn new(host: Host<'a>, steps: Option<Vec<Step>>) -> Self {
+        Self { host, steps }
+    }
+
+    /// It counts the maps' entries, because no earlier event of the key shares the batch.
+    fn row(&self) -> &Row {
+        self.host.call.cause.row.as_ref().expect("a routed event has its key's row")
+    }
+
+    fn n_entries(&self, map: &str) -> u64 {
+        self.row()
+            .maps
+            .iter()
+            .find(|totals| totals.name == map)
+            .map_or(0, |totals| totals.n_entries)
+    }
+
+    async fn read(&self, map: &str, selection: EntrySelection) -> Result<EntryPage, EngineError> {
+        if self.n_entries(map) == 0 {
+            return Ok(EntryPage::default());
+        }
+        let HandlerCall { node, consumer, cause, .. } = self.host.call;
+        let query = EntryQuery {
+            group: consumer.group.clone(),
+            key: Bytes::copy_from_slice(cause.delivery.event.key()),
+            map: map.to_owned(),
+            selection,
+            expected: (self.row().revision)
+                .map(|delivered| ExpectedRevision { delivered, n_changes: 0 }),
+            with_state: false,
+        };
+        let reading = node.read_entries(query).await.map_err(unavailable)?;
+        Ok(EntryPage { entries: reading.entries, has_more: reading.has_more })
+    }
+}
+
+impl Reader for KeyReader<'_> {
+    fn get<'a>(&'a self, map: &'static str, name: &'a str) -> Read<'a, Option<MapEntry>> {
+        Box::pin(async move {
+            let mut page = self.read(map, EntrySelection::Names(vec![name.to_owned()])).await?;
+            Ok(page.entries.pop().map(|(_, entry)| entry))
+        })
+    }
+
+    fn page(&self, map: &'static str, range: NameRange) -> Read<'_, EntryPage> {
+        let NameRange { from, to, is_reversed, limit } = range;
+        Box::pin(self.read(map, EntrySelection::Range { from, to, is_reversed, limit }))
+    }
+
+    fn count(&self, map: &'static str) -> Read<'_, u64> {
+        Box::pin(async move { Ok(self.n_entries(map)) })
+    }
+
+    fn answers(&self, query: AnswersQuery) -> Read<'_, AnswersPage> {
+        let HandlerCall { node, consumer, .. } = self.host.call;
+        Box::pin(async move {
+            node.read_answers(consumer.group.clone(), query).await.map_err(|error| match error {
+                ReadStateError::AskGone => EngineError::Pause(error.to_string()),
+                _ => unavailable(error),
+            })
+        })
+    }
+
+    fn steps(&self) -> Read<'_, Vec<Step>> {
+        let Host { attempts, idx, call, .. } = self.host;
+        Box::pin(async move {
+            if let Some(steps) = &self.steps
+                && !call.cause.delivery.has_steps()
+            {
+                return Ok(steps.clone());
+            }
+            let mut steps = Vec::new();
+            let mut next = Some(0);
+            while let Some(from_step) = next {
+                let mut page = attempts.read_steps(idx, from_step).await.map_err(unavailable)?;
+                steps.append(&mut page.steps);
+                next = page.next_step;
+                if steps.iter().map(Step::n_bytes).sum::<usize>() > JOURNAL_BYTES_MAX {
+                    return Err(EngineError::Pause(format!(
+                        "its steps have more than {JOURNAL_BYTES_MAX} bytes, so they do not fit a journal"
+                    )));
+                }
+            }
+            Ok(steps)
+        })
+    }
+}
+
+fn unavailable(error: impl Display) -> EngineError {
+    EngineError::Unavailable(format!("the run cannot be read: {error}"))
+}
