@@ -24,7 +24,7 @@ ABSENT = Raw()
 _SCALARS = {"string": "str", "integer": "int", "number": "float", "boolean": "bool"}
 _KEYWORDS = {"from": "start", "except": "spared"}
 # Other open enums stay `str`, so that a newer node can add values.
-_ENUMS = "CancellationOutcome FailureOutcome FrameOp OutcomeKind RunStatus StepState"
+_ENUMS = "CancellationOutcome FrameOp OperationKindInput OutcomeKind RunStatus StepState TurnEnding"
 
 _RAW_OR_NONE = "Raw | None = None"
 _BYTES = "bytes | None = None"
@@ -35,8 +35,9 @@ _TEXT = 'str = ""'
 class Struct:
     """A class for one or more schemas.
 
-    `fields` gives the argument order, where `*` stands for all other fields. A keyword argument
-    replaces a field's type and default. Naming a field that the schemas lack is an error.
+    `fields` gives the argument order, where `*` stands for all other fields, except those with a
+    `-`. A keyword argument replaces a field's type and default. Naming a field that the schemas
+    lack is an error.
     """
 
     bases = "Struct, omit_defaults=True, gc=False"
@@ -83,7 +84,7 @@ STRUCTS = [
     Response("Answer", "Published", "offset outcome reply error", offset="int", outcome="str"),
     Response("RunResult", "RunResult"),
     Struct("TopicOffset", "EventPlace", "topic offset"),
-    Struct("Cancellation", "CancellationRequest", "topic *"),
+    Struct("Cancellation", "CancellationRequest", "topic * -parent"),
     Response(
         "CancellationResult",
         "Cancelled Cancel",
@@ -94,7 +95,7 @@ STRUCTS = [
     # State
     Response("KeyState", "KeyState", "key version state", key=_TEXT),
     Response("KeyPage", "KeyStatePage", "keys cursor"),
-    Struct("StoredState", "LeasedState StateValue", "version value revision *"),
+    Struct("StoredState", "LeasedState StateValue", "version value revision maps"),
     Struct("Entry", "Entry", "name version value"),
     Struct("EntryQuery", "EntriesRequest", key="str | None = None", map="str | None = None"),
     Response("EntryPage", "EntryPage", "entries more count *"),
@@ -105,7 +106,7 @@ STRUCTS = [
     Struct("GivenUp", "GivenUp"),
     Struct("AnswerItem", "Answer", service=_TEXT, type=_TEXT),
     Response("AnswersPage", "AnswerPage"),
-    Struct("Delivery", "LeasedEvent", key=_TEXT, asked_ms=_ZERO),
+    Struct("Delivery", "LeasedEvent", "* -caller -original_service", key=_TEXT, asked_ms=_ZERO),
     Response("Grant", "Lease", expires_in_ms=_ZERO),
     # Reports
     Struct("AskedRequest", "AskedEvent", "service topic type key data headers"),
@@ -118,9 +119,7 @@ STRUCTS = [
         context=_RAW_OR_NONE,
     ),
     Stored("ReplyLater", "ReplyLaterRequest", services="list[str] = []"),
-    Struct("ReplyFailure", "ReplyFailure", "outcome error", error="str"),
-    Struct("TicketReply", "TicketReplyRequest", "ticket reply *"),
-    Struct("AckedDeadLetter", "DeadLetterInput", "id type data error *", data="Raw"),
+    Struct("TicketReply", "TicketReplyRequest", "ticket reply"),
     Struct(
         "MapWrites",
         "MapChangeRequest",
@@ -132,7 +131,7 @@ STRUCTS = [
     Struct(
         "Outcome",
         "Outcome",
-        "token outcome error *",
+        "token outcome error * -dead_letters -reply_failure",
         emit="list[Raw] | None = None",
         reply=_RAW_OR_NONE,
         state=_RAW_OR_NONE,
@@ -156,6 +155,32 @@ STRUCTS = [
     Response("OpenSteps", "OpenSteps", "key_prefix now_ms steps *"),
     Struct("RecordStepRequest", "RecordStepRequest", "token step"),
     Response("RecordedStep", "RecordedStep"),
+    # Workflows
+    Struct("ActivationInfo", "Activation", "run workflow key_prefix records signals input *"),
+    Struct("OpenWait", "OpenWait", "name kind *"),
+    Struct("Record", "JournalRecord", "name kind state value *"),
+    Struct("RecordedAnswer", "RecordedAnswer"),
+    Struct("Signal", "Signal", "place type sent_ms data ticket"),
+    Struct("ActivationPageRequest", "ActivationPageRequest", "token page"),
+    Response("ActivationPage", "ActivationPage"),
+    Struct("NewRecord", "RecordInput", "name kind value *"),
+    Struct("SignalReply", "SignalReplyRequest", "ticket reply"),
+    Struct(
+        "NewWait",
+        "WaitInput",
+        "name kind *",
+        keys="list[str] = []",
+        requests="list[Raw] = []",
+        types="list[str] = []",
+    ),
+    Struct(
+        "Turn",
+        "Turn",
+        "ending wait *",
+        records="list[NewRecord] = []",
+        replies="list[SignalReply] = []",
+        steps="list[Step] = []",
+    ),
     # The test kit
     Struct("StoredEvent", "Event", key=_TEXT),
     Response("EventPage", "EventPage", "events next"),
@@ -183,11 +208,12 @@ class _Generator:
     def struct(self, struct: Struct) -> str:
         schemas = [self._schemas[name] for name in struct.schemas]
         properties = {name: it for schema in schemas for name, it in schema["properties"].items()}
-        names = [name for name in struct.fields if name != "*"]
-        if unknown := {*names, *struct.overrides} - properties.keys():
+        names = [name for name in struct.fields if name[0] not in "*-"]
+        omitted = {name[1:] for name in struct.fields if name[0] == "-"}
+        if unknown := {*names, *omitted, *struct.overrides} - properties.keys():
             raise ValueError(f"the schemas of {struct.name} have no field {min(unknown)!r}")
         if "*" in struct.fields:
-            names += sorted(properties.keys() - names)
+            names += sorted(properties.keys() - names - omitted)
         lines = []
         for name in names:
             is_required = all(name in schema.get("required", ()) for schema in schemas)

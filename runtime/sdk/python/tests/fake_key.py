@@ -1,11 +1,10 @@
-"""Plays the node for one key of a workflow service, so that a test chooses every interleaving."""
+"""Scripts the activations of one key's runs, so that a test of a replay rule needs no node."""
 
 import json
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from itertools import count
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -13,16 +12,16 @@ from support import Add, Job
 
 import tidings
 from tidings._call import Caller
+from tidings._protocol import token_of
 from tidings._row import Row
 from tidings._step_testing import MemoryHost, StepProbe
-from tidings._wire import Cancellation, Delivery, StoredState
-from tidings._workflow.format import WORKFLOW_ANSWERS_TYPE, WORKFLOW_TIMER_TYPE, token_of
+from tidings._wire import ActivationInfo, Delivery, NewWait, Record, RecordedAnswer, StoredState
+from tidings._workflow.memory import MemoryKey
 from tidings.cx import Scope
 from tidings.event import encode
 
 HOUR = 3600
 DAY = 24 * HOUR
-TIMERS = "tidings.timers.flows"
 
 Body = Callable[[tidings.Workflow[int]], Awaitable[object]]
 
@@ -33,29 +32,30 @@ class Start(tidings.Request[Any], topic="jobs", type="start.v1", key="key"):
 
 
 class FakeKey:
-    """Assign `body` to deploy. A failed event blocks the key until `resume`."""
+    """Assign `body` to deploy. A failed event is handled again by the next call."""
 
     def __init__(self, body: Body, **options: Any) -> None:
         self.body = body
         self.service = tidings.Service("flows", state=int)
         self.probe = StepProbe()
         self.now_ms = 10**12
-        self.timers: dict[str, int] = {}
         self.outcomes: list[Any] = []
-        # By the request's ID. A failure is a text such as `failed: why`.
-        self.replies: dict[str, Any] = {}
-        self.inputs: list[str] = []
-        self.forwarded: list[Cancellation] = []
-        self.forwarding_error: Exception | None = None
+        # By the run's ID. A failure is a text such as `failed: why`.
+        self.results: dict[str, Any] = {}
+        self.n_activations = 0
+        self.is_cancelling = False
+        # The open wait, as the turn that began it has described it.
+        self.wait: NewWait | None = None
+        self._due_ms: int | None = None
+        self._memory = MemoryKey(self.service._plan)
         self._row = Row("a", StoredState(1))
-        self._pending: deque[Delivery] = deque()
+        self._pending: Delivery | None = None
         self._offsets = count()
-        self._ids: dict[str, str] = {}
         self._hosts = defaultdict[int, MemoryHost](lambda: MemoryHost("", self.probe))
 
         @self.service.workflow(receives=[Job, Add], **options)
         async def flow(start: Start, wf: tidings.Workflow[int]) -> object:
-            self.inputs.append(start.text)
+            self.n_activations += 1
             return await self.body(wf)
 
     @property
@@ -67,107 +67,116 @@ class FakeKey:
         outcome = self.outcomes[-1]
         return ": ".join(filter(None, [outcome["outcome"], outcome.get("error")]))
 
-    def acked(self, field: str) -> list[Any]:
-        return [item for outcome in self.outcomes for item in outcome.get(field, ())]
+    @property
+    def turns(self) -> list[Any]:
+        return [outcome["turn"] for outcome in self.outcomes if "turn" in outcome]
 
-    def map(self, name: str) -> dict[str, Any]:
-        entries = self._row._writes.get(f"tidings.{name}", {}).values()
-        return {it.name: json.loads(bytes(it.value)) for it in entries if it}
+    @property
+    def asks(self) -> list[Any]:
+        return [turn["wait"] for turn in self.turns if "requests" in turn.get("wait", ())]
+
+    @property
+    def emitted(self) -> list[Any]:
+        return [event for outcome in self.outcomes for event in outcome.get("emit", ())]
 
     def refuse(self, *steps: str) -> None:
         for step in steps:
             self.probe.fail(step, 1, None, tidings.Fatal("refused"))
 
-    def add(self, event: tidings.Event | tidings.RawEvent, id: str = "", **headers: str) -> None:
-        """Appends an event without handling it. With an ID, a caller waits for its reply."""
-        fields = json.loads(msgspec.json.encode(encode(event, id or None, headers)))
-        self._append(fields | {"wants_reply": bool(id)})
+    async def send(self, event: tidings.Event, id: str | None = None) -> str:
+        delivery = self._delivery(json.loads(msgspec.json.encode(encode(event, id, None))))
+        delivery.activation = self._memory.activation_for(delivery)
+        return await self._handle(delivery)
 
-    async def send(
-        self, event: tidings.Event | tidings.RawEvent, id: str = "", **headers: str
-    ) -> str:
-        self.add(event, id, **headers)
-        return await self.resume()
+    async def start(self, id: str = "r1") -> str:
+        return await self.send(Start(), id)
 
-    async def start(self, id: str = "r1", text: str = "", **headers: str) -> str:
-        return await self.send(Start(text=text), id, **headers)
+    async def answer(self, *answers: int | str) -> str:
+        """Ends the open ask. A number is a reply, and a text is another outcome."""
+        assert self.wait
+        failures = [answer for answer in answers if isinstance(answer, str)]
+        is_cancelled = self.is_cancelling and "cancelled" in failures
+        state = "cancelled" if is_cancelled else "failed" if failures else "succeeded"
+        record = Record(self.wait.name, "ask", state)
+        record.input_hash = token_of("\n".join(self.wait.keys))[:16]
+        record.answers = tuple(
+            RecordedAnswer(answer)
+            if isinstance(answer, str)
+            else RecordedAnswer("replied", reply=msgspec.Raw(str(answer)))
+            for answer in answers
+        )
+        info = self._memory.wake()
+        info.records = [*info.records, record]
+        return await self._wake(info)
 
-    async def answer(self, *answers: int | str, context: str = "", is_late: bool = False) -> str:
-        """A number is a reply, and a text is another outcome."""
-        items = [
-            {"index": n, "outcome": it if isinstance(it, str) else "replied", "reply": it}
-            for n, it in enumerate(answers)
-        ]
-        page = {"items": items, "context": context or self.acked("asks")[-1]["context"]}
-        data = {"key": "a", "ask": 1, "late": {"start": 0, "end": 1} if is_late else None}
-        self._append({"type": WORKFLOW_ANSWERS_TYPE, "data": data, "answers": page})
-        return await self.resume()
-
-    async def cancel(self, id: str = "r1", force: bool = False) -> str:
-        self.timers[f"tidings.{'terminate' if force else 'cancel'}:{token_of(id)}"] = 0
-        return await self.resume()
+    async def cancel(self) -> str:
+        self.is_cancelling = True
+        return await (self.resume() if self._pending else self._wake(self._memory.wake()))
 
     async def resume(self) -> str:
         return await self.advance(0)
 
     async def advance(self, seconds: float) -> str:
-        """Handles the pending events and the due timers, and returns the last outcome."""
+        """Repeats a failed event, ends the waits that are due, and returns the last outcome."""
         end_ms = self.now_ms + round(seconds * 1000)
-        while True:
-            while self._pending:
-                kind = await self._handle(self._pending[0])
-                if kind in ("ack", "skip", "dead_letter"):
-                    self._pending.popleft()
-                elif kind not in ("checkpoint", "release"):
-                    return self.last
-            name = min(self.timers, key=self.timers.__getitem__, default="")
-            if not name or self.timers[name] > end_ms:
-                self.now_ms = end_ms
-                return self.last
-            self.now_ms = max(self.now_ms, self.timers.pop(name))
-            data = {"key": "a", "name": name, "due_ms": self.now_ms}
-            self._append({"type": WORKFLOW_TIMER_TYPE, "data": data, "key": "a"})
+        if self._pending:
+            await self._handle(self._pending)
+        while not self._pending and self._due_ms is not None and self._due_ms <= end_ms:
+            self.now_ms, info = max(self.now_ms, self._due_ms), self._memory.wake()
+            assert self.wait and info.wait
+            if self.wait.kind == "sleep":
+                info.records = [*info.records, Record(self.wait.name, "sleep", "succeeded")]
+            info.wait.timed_out = self.wait.kind == "receive" and not self.wait.ready
+            await self._wake(info)
+        if not self._pending:
+            self.now_ms = end_ms
+        return self.last
 
-    def _append(self, fields: dict[str, Any]) -> None:
+    def _delivery(self, fields: dict[str, Any]) -> Delivery:
         offset = next(self._offsets)
         time = datetime.fromtimestamp(self.now_ms / 1000, UTC).isoformat()
         event = {"id": f"e{offset}", "offset": offset, "time": time, "ticket": f"t{offset}"}
-        event |= {"token": str(offset), "attempt": 1, "fence": 1, "asked_ms": self.now_ms}
-        event |= {} if "topic" in fields else {"topic": TIMERS, "key": "a"}
-        self._pending.append(msgspec.json.decode(json.dumps(event | fields), type=Delivery))
-        self._ids[f"t{offset}"] = self._pending[-1].id
+        event |= {"token": str(offset), "attempt": 1, "fence": 1}
+        return msgspec.json.decode(json.dumps(event | fields), type=Delivery)
 
-    async def _forward(self, service: str, request: Cancellation) -> None:
-        if self.forwarding_error:
-            raise self.forwarding_error
-        self.forwarded.append(request)
+    async def _wake(self, info: ActivationInfo) -> str:
+        event = self._delivery({"topic": "tidings.timers.flows", "type": "tidings.x", "key": "a"})
+        event.activation = info
+        return await self._handle(event)
 
     async def _handle(self, event: Delivery) -> str:
         plan, host = self.service._plan, self._hosts[event.offset]
-        client: Any = SimpleNamespace(_cancel=self._forward, _read_answers=None)
-        clock_offset = self.now_ms / 1000
-        scope = _FrozenScope("flows", (client, client), clock_offset, plan.handles_timer, {}, set())
+        scope = _FrozenScope("flows", None, self.now_ms / 1000, plan.handles_timer, {}, set())
         event.has_steps = bool(host.records)
-        self._row.cancellations = tuple(name for name in self.timers if ":" in name)
+        if info := event.activation:
+            info.cancelling = self.is_cancelling
         caller = Caller(plan)
         handler = caller.handler_of(event)
         assert handler
         [outcome] = await caller.call(handler, [event], scope, self._row, host)
         self._row.apply(outcome, 1)
-        encoded = msgspec.json.encode(outcome)
-        assert len(encoded) < 1 << 20
-        self.outcomes.append(ack := json.loads(encoded))
-        for name in outcome.cancel_timers or ():
-            self.timers.pop(name, None)
-        self.timers |= {name: self.now_ms + ms for name, ms in (outcome.timers or {}).items()}
-        assert len(ack.keys() & {"reply", "reply_failure", "reply_later"}) <= 1
-        for answer in [*ack.get("ticket_replies", ()), ack]:
-            id = self._ids[answer["ticket"].split(".")[0]] if "ticket" in answer else event.id
-            if failure := answer.get("failure") or answer.get("reply_failure"):
-                self.replies[id] = f"{failure['outcome']}: {failure['error']}"
-            elif "reply" in answer:
-                self.replies[id] = answer["reply"]
-        return outcome.outcome
+        self.outcomes.append(json.loads(msgspec.json.encode(outcome)))
+        if outcome.outcome == "release":
+            return await self._handle(event)
+        self._pending = None if outcome.outcome in ("ack", "skip", "dead_letter") else event
+        if outcome.outcome == "ack":
+            self._memory.commit(event, outcome.turn, host.records)
+        if info and (turn := outcome.turn):
+            self.is_cancelling &= not turn.cancellation_raised and turn.wait is not None
+            self._note_wait(turn.wait)
+            if turn.ending == "completed":
+                self.results[info.run] = json.loads(bytes(turn.value))
+            elif turn.ending != "waiting":
+                self.results[info.run] = f"{turn.ending}: {turn.error}"
+        return self.last
+
+    def _note_wait(self, wait: NewWait | None) -> None:
+        if wait is None or wait.kind == "ask":
+            self.wait, self._due_ms = wait, None
+        elif self.wait is None or self.wait.name != wait.name:
+            delay_ms = 0 if wait.ready else wait.timeout_ms
+            self.wait = wait
+            self._due_ms = wait.until_ms if delay_ms is None else self.now_ms + delay_ms
 
 
 class _FrozenScope(Scope):

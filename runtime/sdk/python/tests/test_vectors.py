@@ -5,7 +5,6 @@ from pathlib import Path
 
 from tidings import _protocol, _step_values, _steps, cx, join_key, maps, split_key, state
 from tidings._postgres import outbox
-from tidings._workflow import format
 
 VECTORS = json.loads((Path(__file__).parents[2] / "vectors.json").read_text())
 
@@ -16,7 +15,7 @@ def test_hashes_and_keys_match_the_shared_vectors() -> None:
     for case in VECTORS["step_keys"]:
         assert _step_values.step_key(case["prefix"], case["name"]) == case["key"]
     for case in VECTORS["run_tokens"]:
-        assert format.token_of(case["id"]) == case["token"]
+        assert _protocol.token_of(case["id"]) == case["token"]
     for case in VECTORS["composite_keys"]:
         assert join_key(*case["fields"]) == case["key"]
         assert split_key(case["key"]) == case["fields"]
@@ -38,5 +37,3 @@ def test_limits_match_the_shared_vectors() -> None:
         "STEP_RESULT_BYTES_MAX": _step_values._RESULT_BYTES_MAX,
         "EVENT_STEPS_MAX": _steps._STEPS_MAX,
     }
-    for name, value in VECTORS["workflow_format"].items():
-        assert getattr(format, name) == value, name

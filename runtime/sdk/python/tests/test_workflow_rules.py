@@ -1,4 +1,4 @@
-"""The rules of workflows, without a node."""
+"""How a workflow replays, with scripted activations instead of a node."""
 
 import asyncio
 import re
@@ -9,7 +9,8 @@ from decimal import Decimal
 from typing import Any, assert_type
 
 import pytest
-from fake_key import DAY, HOUR, TIMERS, Body, FakeKey, Start
+from fake_key import DAY, Body, FakeKey, Start
+from fake_leases import fake_leases, leasing_to, problem
 from support import Add, Done, Job
 
 import tidings
@@ -18,14 +19,13 @@ from tidings import (
     Cx,
     Fatal,
     PlanError,
-    RawEvent,
     Service,
     StepCancelled,
     StepFailed,
     Workflow,
 )
-from tidings._workflow import replay, runner, store
-from tidings._workflow.format import token_of
+from tidings._protocol import token_of
+from tidings._workflow import replay
 from tidings.testing import TestCx
 
 # The coroutines that a test forgets on purpose.
@@ -88,14 +88,13 @@ async def test_every_operation_takes_effect_once(must_crash: bool) -> None:
     key = FakeKey(script("a once:1 emit sleep b once:2 receive ask c"))
     key.probe.must_crash = must_crash
     await key.start()
-    assert (key.calls, len(key.acked("emit"))) == (["a"], 1)
+    assert (key.calls, len(key.emitted)) == (["a"], 1)
     await key.advance(DAY)
     await key.send(Job(action="go"))
     await key.answer(4, 5, 6)
-    assert key.replies == {"r1": [1, 2, "go", [4, 5, 6]]}
-    assert (key.calls, len(key.acked("emit")), len(key.acked("asks"))) == (["a", "b", "c"], 1, 1)
-    assert len(key.inputs) == (4 * 2 + 3 if must_crash else 4)
-    assert list(key.timers) == ["tidings.expiry"]
+    assert key.results == {"r1": [1, 2, "go", [4, 5, 6]]}
+    assert (key.calls, len(key.emitted), len(key.asks)) == (["a", "b", "c"], 1, 1)
+    assert key.n_activations == (4 * 2 + 3 if must_crash else 4)
 
 
 async def test_values_keep_their_types_and_replay() -> None:
@@ -122,11 +121,10 @@ async def test_values_keep_their_types_and_replay() -> None:
         await wf.sleep_until("noon", datetime.fromtimestamp(10**9 + 60, UTC))
 
     key = await started(body)
-    assert key.timers == {"tidings.wake": 10**12 + 60_000}
+    assert key.turns[0]["wait"] == {"name": "noon", "kind": "sleep", "until_ms": 10**12 + 60_000}
     await key.advance(60)
-    seed = token_of("flows\na\nr1\nstart.v1")
     assert seen[0] == seen[1]
-    assert seen[0][:4] == (token_of(f"{seed}/0\nkey"), Decimal("1.10"), 1 << 70, Job())
+    assert seen[0][:4] == (token_of("flows\na\nr1\nkey"), Decimal("1.10"), 1 << 70, Job())
 
 
 @pytest.mark.parametrize("way", ["plain", "swallowed", "gather", "group", "in a group"])
@@ -149,9 +147,9 @@ async def test_nothing_takes_effect_while_a_wait_unwinds(way: str) -> None:
         return "done"
 
     key = await started(body)
-    assert not (key.calls or key.acked("emit") or key.replies or "state" in key.outcomes[0])
+    assert not (key.calls or key.emitted or key.results or "state" in key.outcomes[0])
     await key.advance(DAY)
-    assert (key.calls, len(key.acked("emit")), key.replies) == (["close"], 1, {"r1": "done"})
+    assert (key.calls, len(key.emitted), key.results) == (["close"], 1, {"r1": "done"})
 
 
 def forgetting(forgotten: Body, then: str) -> Body:
@@ -201,8 +199,6 @@ async def delete_and_change(wf: Workflow[int]) -> None:
         (forgetting(lambda wf: wf.step("a", slow), "sleep"), "await wf.step"),
         (lambda wf: wf.receive("a", Other), "add Other to"),
         (lambda wf: wf.reply(Add(), 1), "wf.receive returned"),
-        (lambda wf: wf.ask("a", "flows", Start()), "deadlock"),
-        (lambda wf: wf.ask("a", "flows", Add()), "deadlock"),
         (lambda wf: wf.continue_as_new(Start(key="b")), "start type and key"),
         (lambda wf: asyncio.sleep(0, "x" * 70_000), "the limit is 65536"),
     ],
@@ -221,7 +217,7 @@ async def test_a_broken_rule_pauses_the_run_until_it_is_fixed(broken: Body, erro
         unawaited.pop().close()
     key.body = script("once")
     await key.resume()
-    assert key.replies == {"r1": [1]} and "charge" not in key.calls
+    assert key.results == {"r1": [1]} and "charge" not in key.calls
 
 
 @pytest.mark.parametrize(
@@ -241,7 +237,7 @@ async def test_an_incompatible_deploy_pauses_the_run(deployed: Body, error: str)
     assert re.match(f"step_failed: the run 'r1' .*{error}", await key.advance(DAY))
     key.body = script("new sleep b a")
     await key.resume()
-    assert (key.calls, key.replies) == (["a", "new", "b"], {"r1": []})
+    assert (key.calls, key.results) == (["a", "new", "b"], {"r1": []})
 
 
 async def test_a_replay_checks_inputs_and_inner_names() -> None:
@@ -263,7 +259,7 @@ async def test_patched_is_false_only_where_a_run_has_passed() -> None:
     assert (await key.advance(DAY)).startswith("retry")
     key.body = script("patched:1 sleep patched:2 a patched:3 b sleep:again")
     await key.advance(DAY)
-    assert key.replies == {"r1": [False, False, True]}
+    assert key.results == {"r1": [False, False, True]}
 
 
 async def test_unreached_steps_join_the_journal() -> None:
@@ -272,18 +268,7 @@ async def test_unreached_steps_join_the_journal() -> None:
     await key.start()
     key.body = script("sleep a")
     await key.advance(DAY)
-    assert (key.calls, key.replies) == (["a", "b"], {"r1": []})
-
-
-async def test_a_version_without_the_workflow_can_only_terminate_its_runs() -> None:
-    async def other(event: Other, wf: Workflow) -> None: ...
-
-    key = await started(script("sleep"))
-    key.service = Service("flows")
-    key.service.workflow(other)
-    assert re.match("retry: .*no workflow function", await key.advance(DAY))
-    await key.cancel(force=True)
-    assert key.replies["r1"].startswith("cancelled")
+    assert (key.calls, key.results) == (["a", "b"], {"r1": []})
 
 
 @pytest.mark.parametrize(
@@ -300,21 +285,19 @@ async def test_only_a_handled_failure_fails_the_run(
         await key.answer(1, "failed", 3)
     assert [it.levelname for it in caplog.records] == ["ERROR"]
     if is_handled:
-        assert key.replies["r1"].startswith("failed") and list(key.map("failed")) == [
-            token_of("r1")
-        ]
-        assert len(key.acked("emit")) == (undo == "emit")
+        assert key.results["r1"].startswith("failed")
+        assert len(key.emitted) == (undo == "emit")
     else:
         assert key.last.startswith("step_failed")
         await key.cancel()
-        assert key.replies["r1"].startswith("cancelled")
+        assert key.results["r1"].startswith("cancelled")
 
 
 async def test_a_skipped_step_fails_the_run_instead_of_losing_its_timer() -> None:
     key = await started(script("sleep a"))
     key.probe.fail("a", 1, None, tidings.Skip("gone"))
     await key.advance(DAY)
-    assert key.replies == {"r1": "failed: gone"}
+    assert key.results == {"r1": "failed: gone"}
 
 
 @pytest.mark.parametrize("way", ["swallows", "omits", "skips"])
@@ -333,7 +316,7 @@ async def test_a_hook_cannot_lose_a_runs_timer(way: str) -> None:
     assert (await key.advance(DAY)).startswith("retry" if way == "swallows" else "step_failed")
 
 
-async def test_an_ask_takes_only_its_own_answers() -> None:
+async def test_an_ask_returns_replies_and_failures() -> None:
     async def body(wf: Workflow[int]) -> object:
         assert await wf.ask_all("none", "parts", list[Add]()) == []
         settled = await wf.ask_all_settled("some", "parts", [Add(), Add()])
@@ -345,12 +328,10 @@ async def test_an_ask_takes_only_its_own_answers() -> None:
         return [it if isinstance(it, int) else [it.outcome, it.outcome_unknown] for it in results]
 
     key = await started(body)
-    await key.answer(0, 0, is_late=True)
-    await key.answer(0, 0, context="another ask")
     await key.answer(7, "dead_letter")
     await key.answer("timeout")
-    assert key.replies == {"r1": [7, ["dead_letter", False], ["timeout", True]]}
-    assert [it["timeout_ms"] for it in key.acked("asks")] == [90 * DAY * 1000, 5000]
+    assert key.results == {"r1": [7, ["dead_letter", False], ["timeout", True]]}
+    assert [it["timeout_ms"] for it in key.asks] == [90 * DAY * 1000, 5000]
 
 
 async def test_reordered_requests_never_get_each_others_replies() -> None:
@@ -368,58 +349,7 @@ async def test_reordered_requests_never_get_each_others_replies() -> None:
         assert re.match("step_failed: .*sort", await waking)
         keys.reverse()
         await key.resume()
-    assert key.replies == {"r1": {"x": 1, "y": 2}}
-
-
-async def test_starts_are_idempotent_for_a_day_and_otherwise_queue(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(store, "QUEUED_RUNS_MAX", 2)
-    key = await started(script("once receive"))
-    for id in ("r1", "r2", "r3", "r2"):
-        assert await key.start(id) == "ack"
-    assert (await key.start("r4")).startswith("dead_letter: 2 runs are already queued")
-    for action in "xyz":
-        await key.send(Job(action=action))
-    assert key.replies == {"r1": [1, "x"], "r2": [2, "y"], "r3": [3, "z"]}
-    assert len(key.acked("ticket_replies")) == 5
-    await key.advance(DAY - 1)
-    await key.start("r1")
-    assert key.outcomes[-1]["reply"] == [1, "x"]
-    await key.advance(1)
-    await key.start("r1")
-    assert key.outcomes[-1]["state"] == 4
-
-
-async def test_unusable_starts_leave_the_open_run_alone() -> None:
-    async def other(event: Other, wf: Workflow) -> None: ...
-
-    key = await started(script("sleep"), if_running="skip")
-    key.service.workflow(other)
-    assert re.match("skip: .*'r1'", await key.send(Start()))
-    await key.start("r2")
-    assert re.match("failed: .*'r1'", key.replies["r2"])
-    assert re.match("dead_letter: .*another ID", await key.send(Other(), "r1"))
-    for kind in ("start.v1", "job.v1"):
-        assert re.match("dead_letter: .*needs a key", await key.send(RawEvent("jobs", kind, {})))
-        assert re.match(
-            "dead_letter: cannot decode", await key.send(RawEvent("jobs", kind, 5, "a"))
-        )
-    await key.advance(DAY)
-    assert key.replies["r1"] == []
-
-
-async def test_many_callers_cannot_overflow_the_ack() -> None:
-    async def body(wf: Workflow[int]) -> str:
-        await wf.sleep("nap", 1)
-        return "x" * 60_000
-
-    key = await started(body)
-    for _ in range(64):
-        await key.start()
-    assert key.replies["r1"].startswith("failed: 64 callers")
-    await key.advance(1)
-    assert ["reply" in it for it in key.acked("ticket_replies")] == [True] * 8 + [False] * 56
+    assert key.results == {"r1": {"x": 1, "y": 2}}
 
 
 async def test_a_receive_takes_the_oldest_match_and_keeps_its_deadline() -> None:
@@ -434,11 +364,11 @@ async def test_a_receive_takes_the_oldest_match_and_keeps_its_deadline() -> None
     key = await started(body)
     for action in "xyz":
         await key.send(Job(action=action))
-    assert len(key.inputs) == 1
+    assert key.n_activations == 1
     await key.advance(15)
     await key.send(Job())
     await key.advance(5)
-    assert key.replies == {"r1": ["y", True, None]} and not key.map("signals")
+    assert key.results == {"r1": ["y", True, None]}
 
 
 async def test_one_deadline_covers_a_loop_even_after_an_outage() -> None:
@@ -449,12 +379,13 @@ async def test_one_deadline_covers_a_loop_even_after_an_outage() -> None:
         return bids
 
     key = await started(body)
-    assert key.map("run")["run"]["tail"][0]["value"] == {"json": str(key.now_ms)}
-    key.add(Job(action="5"))
-    key.add(Job(action="6"))
+    assert key.turns[0]["steps"][0]["result"] == key.now_ms
+    await key.send(Job(action="5"))
+    await key.send(Job(action="6"))
     key.now_ms += 70 * 60_000
     await key.send(Job(action="99"))
-    assert key.replies == {"r1": ["5", "6"]}
+    await key.resume()
+    assert key.results == {"r1": ["5", "6"]}
 
 
 async def test_a_backlog_of_signals_drains_in_several_commits() -> None:
@@ -462,76 +393,10 @@ async def test_a_backlog_of_signals_drains_in_several_commits() -> None:
     for n in range(70):
         await key.send(Job(action=str(n)))
     await key.advance(DAY)
-    assert len(key.inputs) == 4 and not key.replies
+    assert [len(turn.get("records", ())) for turn in key.turns] == [0, 32, 32, 6]
+    assert [turn["wait"].get("ready") for turn in key.turns] == [None, True, True, None]
     await key.advance(DAY)
-    assert key.replies == {"r1": [str(n) for n in range(70)]}
-
-
-async def test_every_signal_request_gets_an_answer() -> None:
-    async def body(wf: Workflow[int]) -> None:
-        await wf.reply(await wf.receive("at once", Add), 1)
-        later = await wf.receive("later", Add)
-        await wf.receive("never", Add)
-        await wf.sleep("nap", 1)
-        await wf.reply(later, 2)
-
-    key = await started(body)
-    for id in "abcd":
-        await key.send(Add(), id)
-    assert key.replies == {"a": 1}
-    await key.advance(1)
-    await key.send(Add(), "e")
-    assert key.replies["b"] == 2
-    for id, text in [("c", "did not reply"), ("d", "without receiving"), ("e", "too late")]:
-        assert re.match(f"failed: .*{text}", key.replies[id])
-
-
-async def test_a_finished_runs_signals_never_reach_the_next_run() -> None:
-    key = await started(script("receive:1 receive:2"))
-    await key.start("r2")
-    await key.send(Job(action="for r2"), workflowrun=token_of("r2"))
-    for action in ("x", "y", "double click"):
-        key.add(Job(action=action))
-    await key.resume()
-    assert (await key.send(Job(), workflowrun=token_of("r1"))).startswith("skip")
-    await key.advance(DAY)
-    assert key.replies == {"r1": ["x", "y"], "r2": ["for r2"]}
-    await key.advance(30 * DAY)
-    assert list(key.map("expiry").values()) == ["tombstone"]
-    assert (await key.send(Job())).startswith("skip")
-    await key.start("r3")
-    await key.advance(2 * DAY)
-    assert list(key.map("expiry").values()) == ["run"]
-    await key.advance(91 * DAY)
-    assert not (key.timers or key.map("expiry") or key.map("runs") or key.map("run"))
-
-
-async def test_an_early_signal_waits_an_hour_for_its_run() -> None:
-    key = FakeKey(script("sleep receive:1 receive:2"))
-    await key.send(Add(), "question")
-    for _ in range(6):
-        await key.send(Job(action="x" * 200_000))
-    await key.advance(HOUR - 1)
-    await key.send(Job(action="kept"))
-    await key.advance(1)
-    assert len(key.acked("dead_letters")) == 7 and key.replies["question"].startswith("failed")
-    await key.start()
-    await key.send(RawEvent(TIMERS, "job.v1", {"action": "redriven"}, "a"))
-    await key.advance(DAY)
-    assert key.replies["r1"] == ["kept", "redriven"]
-
-
-async def test_a_full_buffer_rejects_only_what_the_wait_does_not_take(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(store, "SIGNALS_MAX", 1)
-    key = await started(script("sleep:1 receive sleep:2"))
-    large = Job(action="x" * 300_000)
-    assert re.match("dead_letter: .*'r1'.* bytes", await key.send(large))
-    await key.advance(DAY)
-    assert await key.send(Add()) == "ack"
-    assert re.match("dead_letter: .*'r1'.* full", await key.send(Add()))
-    assert await key.send(large) == "ack" and key.map("run")["run"]["wait"]["name"] == "2"
+    assert key.results == {"r1": [str(n) for n in range(70)]}
 
 
 @pytest.mark.parametrize("wait", ["sleep", "receive"])
@@ -539,26 +404,33 @@ async def test_a_cancellation_is_raised_once_at_the_open_wait(wait: str) -> None
     key = await started(script(f"a {wait} b"))
     key.body = script(f"new a {wait} b", undo="undo sleep:grace mail")
     key.probe.must_crash = True
-    for id in ("unknown", "r1", "r1"):
-        await key.cancel(id)
-    assert (key.calls, key.replies) == (["a", "new", "undo"], {})
+    await key.cancel()
+    assert (key.calls, key.results) == (["a", "new", "undo"], {})
     await key.advance(DAY)
-    assert key.calls[3:] == ["mail"] and key.replies["r1"].startswith("cancelled")
+    assert key.calls[3:] == ["mail"] and key.results["r1"].startswith("cancelled")
 
 
 @pytest.mark.parametrize("op", ["a", "sleep", "receive", "ask"])
 async def test_a_cancellation_reaches_an_unhandled_start(op: str) -> None:
     key = FakeKey(script(f"uuid {op}", undo="undo"))
-    key.add(Start(), "r1")
-    await key.cancel()
-    assert key.calls == ["uuid", "undo"] and not key.acked("asks")
-    assert key.replies["r1"].startswith("cancelled")
+    key.is_cancelling = True
+    await key.start()
+    assert key.calls == ["uuid", "undo"] and not key.asks
+    assert key.results["r1"].startswith("cancelled")
 
 
-async def test_an_endless_loop_cannot_swallow_its_cancellation() -> None:
-    key = await started(script("sleep", undo="mail continue"))
+async def test_a_replayed_cancellation_decides_how_the_run_ends() -> None:
+    async def body(wf: Workflow[int]) -> None:
+        with suppress(StepCancelled):
+            await wf.sleep("nap", DAY)
+        await wf.sleep("grace", DAY)
+        raise Fatal("gave up")
+
+    key = await started(body)
     await key.cancel()
-    assert key.calls == ["mail"] and key.replies["r1"].startswith("cancelled")
+    assert not key.is_cancelling
+    await key.advance(DAY)
+    assert key.results == {"r1": "cancelled: gave up"}
 
 
 async def test_a_failed_compensation_is_not_a_clean_cancellation() -> None:
@@ -571,7 +443,7 @@ async def test_a_failed_compensation_is_not_a_clean_cancellation() -> None:
     key = await started(body)
     key.refuse("refund")
     await key.cancel()
-    assert key.replies["r1"].startswith("failed: the step 'refund'")
+    assert key.results["r1"].startswith("failed: the step 'refund'")
 
 
 async def test_a_compensation_is_shielded_until_its_next_sleep() -> None:
@@ -580,8 +452,8 @@ async def test_a_compensation_is_shielded_until_its_next_sleep() -> None:
     await key.start()
     await key.cancel()
     await key.answer(1, 2, 3)
-    assert (key.calls, key.forwarded) == (["ship", "refund"], [])
-    assert key.replies["r1"].startswith("cancelled")
+    assert key.calls == ["ship", "refund"] and "cancel_requests" not in key.turns[1]["wait"]
+    assert key.results["r1"].startswith("cancelled")
 
 
 async def test_a_siblings_failure_neither_hides_nor_delays_a_cancellation() -> None:
@@ -598,116 +470,39 @@ async def test_a_siblings_failure_neither_hides_nor_delays_a_cancellation() -> N
     key.probe.fail("b", 1, None, None)
     await key.start()
     await key.cancel()
-    assert key.replies["r1"].startswith("cancelled: the run was cancelled at 'b'")
+    assert key.results["r1"].startswith("cancelled: the run was cancelled at 'b'")
     key.refuse("a", "b")
     await key.start("r2")
     await key.advance(DAY)
-    await key.cancel("r2")
-    assert key.forwarded
+    await key.cancel()
+    assert key.turns[-1]["wait"]["cancel_requests"]
 
 
 @pytest.mark.parametrize(("answer", "place"), [("cancelled", "ask"), (2, "next")])
 async def test_an_open_ask_forwards_a_cancellation_and_waits(answer: int | str, place: str) -> None:
     key = await started(script("ask next", undo="undo"))
-    key.forwarding_error = tidings.Unavailable("no leader")
-    assert (await key.cancel()).startswith("unavailable")
-    key.forwarding_error = None
-    await key.resume()
-    token = dict(key.acked("asks")[0]["requests"][0]["headers"])["workflowparent"]
-    assert [(it.key, it.parent) for it in key.forwarded] == [("x", token), ("y", token)]
-    key.forwarding_error = tidings.Refused("not cancellable")
     assert await key.cancel() == "ack" and not key.calls
+    wait = key.turns[-1]["wait"]
+    assert (wait["keys"], wait["cancel_requests"], len(key.asks)) == (["x", "y", "x"], True, 1)
     await key.answer(1, answer, 3)
-    assert key.calls == ["undo"] and re.match(f"cancelled: .*'{place}'", key.replies["r1"])
+    assert key.calls == ["undo"] and re.match(f"cancelled: .*'{place}'", key.results["r1"])
 
 
-async def test_queued_and_terminated_runs_end_without_running_code() -> None:
-    key = await started(script("sleep", undo="undo"))
-    for n in range(30):
-        await key.start(f"child {n}", workflowparent=token_of("parent"))
-    await key.start("queued")
-    await key.cancel("queued")
-    assert list(key.replies) == ["queued"]
-    await key.cancel("parent")
-    await key.cancel(force=True)
-    assert list(key.replies.values()) == ["cancelled: the run was cancelled"] * 32
-    assert len(key.inputs) == 1 and not key.map("queue")
-
-
-async def test_a_terminated_runs_timeline_shows_where_it_stopped() -> None:
-    key = await started(script("sleep a b"))
-    key.probe.fail("b", 1, None, None)
-    await key.advance(DAY)
-    await key.cancel(force=True)
-    tail = key.map("runs")[token_of("r1")]["tail"]
-    outcomes = [(it["name"], it["outcome"]) for it in tail]
-    assert outcomes == [("sleep", "cancelled"), ("a", "succeeded"), ("b", "cancelled")]
-    assert tail[-1]["outcome_unknown"]
-
-
-async def test_large_values_are_stored_in_checkpoints_and_deleted_in_slices(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    texts = ["é" * 500_000, *(f"{n:05}" * 10_000 for n in range(30))]
-    texts += [f'"""{n}' * 1_500 for n in range(30)]
-
-    async def body(wf: Workflow[int]) -> bool:
-        await wf.emit("emit", Done())
-        results = [await wf.step(str(n), lambda key: it) for n, it in enumerate(texts)]  # noqa: B023
-        await wf.sleep("nap", 1)
-        return results == texts
-
-    monkeypatch.setattr(store, "_DELETIONS_MAX", 20)
-    key = FakeKey(body)
-    await key.start(text="i" * 900_000)
-    assert key.outcomes[0].keys() == {"token", "outcome", "maps"}
-    await key.advance(1)
-    assert key.replies == {"r1": True} and set(key.inputs) == {"i" * 900_000}
-    assert (len(key.calls), len(key.acked("emit"))) == (len(texts), 1)
-    key.outcomes.clear()
-    await key.advance(DAY)
-    assert len(key.outcomes) > 2 and not (key.map("journal") or key.map("runs"))
-
-
-@pytest.mark.parametrize(
-    ("module", "limit"), [(replay, "RECORDS_MAX"), (runner, "JOURNAL_BYTES_MAX")]
-)
-async def test_a_full_journal_advises_continue_as_new(
-    module: object, limit: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(module, limit, 50)
+async def test_a_full_journal_advises_continue_as_new(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replay, "_RECORDS_MAX", 50)
     key = FakeKey(script(" ".join(f"once:{n}" for n in range(60)) + " sleep"))
     assert re.match("step_failed: .*continue_as_new", await key.start())
 
 
-async def test_continue_as_new_keeps_only_the_callers_and_signals() -> None:
-    keys = set()
+@pytest.mark.parametrize(("n_bytes", "copied"), [(30_000, ["a", "b"]), (40_000, [])])
+async def test_a_turn_copies_all_steps_or_none(n_bytes: int, copied: list[str]) -> None:
+    async def body(wf: Workflow[int]) -> None:
+        for name in "ab":
+            await wf.step(name, lambda key: "x" * n_bytes)
 
-    async def body(wf: Workflow[int]) -> str:
-        keys.add(await wf.step("large", lambda key: key * 1000))
-        await wf.sleep("nap", 1)
-        text = key.inputs[-1] + (await wf.receive("next", Job)).action
-        if len(text) < 3:
-            await wf.continue_as_new(Start(text=text))
-        return f"{wf.run_id} {text}"
-
-    key = FakeKey(body)
-    await key.start()
-    for action in "xyz":
-        await key.send(Job(action=action))
-    await key.advance(3)
-    assert (key.replies, len(keys), len(key.map("journal"))) == ({"r1": "r1 xyz"}, 3, 1)
-
-
-async def test_deleting_the_state_keeps_the_run() -> None:
-    async def forget(event: Other, cx: Cx[int]) -> None:
-        cx.delete_state()
-
-    key = await started(script("once:1 sleep once:2"))
-    key.service.on(forget)
-    await key.send(Other())
-    await key.advance(DAY)
-    assert key.replies == {"r1": [1, 1]}
+    [turn] = (await started(body)).turns
+    assert [step["name"] for step in turn.get("steps", ())] == copied
+    assert turn["records"] == [{"name": "a", "kind": "step"}, {"name": "b", "kind": "step"}]
 
 
 def test_a_plan_that_cannot_work_is_rejected() -> None:
@@ -722,6 +517,8 @@ def test_a_plan_that_cannot_work_is_rejected() -> None:
         "start.v1 .* another handler": lambda service: service.workflow(receives=[Start])(flow),
         "Done with a `key`": lambda service: service.workflow(receives=[Done])(flow),
         "same `retry`": lambda service: service.workflow(retry=tidings.Retry(attempts=2))(flow),
+        "keep_for is 599": lambda service: service.workflow(keep_for=599)(flow),
+        "keep_failed_for .* 365 days": lambda service: service.workflow(keep_failed_for=366 * DAY),
         "rename the timer": lambda service: service.timer("tidings.wake")(job),
         "rename the map": lambda _: tidings.Map("tidings.run", str, int),
     }
@@ -732,13 +529,52 @@ def test_a_plan_that_cannot_work_is_rejected() -> None:
         TestCx(state=0).cancel_timer("tidings.wake")
 
 
-def test_shared_handlers_get_the_most_generous_options() -> None:
+def test_a_workflows_events_cannot_have_a_reaction() -> None:
+    async def react(event: Job, error: tidings.FinalError) -> None: ...
+
+    service = FakeKey(script("")).service
+    service.on_dead_letter(react)
+    with pytest.raises(PlanError, match="Job starts or signals a workflow"):
+        service._plan.to_json()
+
+
+def test_a_plan_lists_only_starts_and_a_woken_run_gets_the_longest_timeout() -> None:
     async def flow(event: Other, wf: Workflow) -> None: ...
 
     service = FakeKey(script(""), timeout=90).service
-    service.workflow(receives=[Job], priority="high", max_silence=70)(flow)
+    service.workflow(receives=[Job], if_running="skip", keep_for=timedelta(days=3))(flow)
     plan: Any = service._plan.to_json()
-    options = [(it["max_silence_ms"], it["priority"]) for it in plan["handlers"]]
-    assert options == [(30_000, "normal"), *[(70_000, "high")] * 5]
-    assert {it.timeout for it in service._plan.internal.values()} == {90}
-    assert {it["on_max_attempts"] for it in plan["handlers"]} == {"pause_key"}
+    assert [handler["type"] for handler in plan["handlers"]] == ["start.v1", "other.v1"]
+    assert plan["handlers"][1]["workflow"] == {
+        "receives": [{"topic": "jobs", "type": "job.v1"}],
+        "skip_if_running": True,
+        "keep_for_ms": 3 * DAY * 1000,
+        "keep_failed_for_ms": None,
+    }
+    woken = [service._plan.wake_handler, service._plan.find("jobs", "job.v1")]
+    assert [handler and handler.timeout for handler in woken] == [90, 90]
+
+
+@pytest.mark.parametrize(
+    "detail",
+    [
+        "a plan with a workflow needs a handler for tidings.workflow.timer.v1",
+        "unknown field `keep_for_ms`, expected `receives`",
+    ],
+)
+async def test_a_node_without_the_engine_must_be_upgraded_first(detail: str) -> None:
+    async with fake_leases() as leases:
+        leases.faults["lease"] = 422, {"code": "T0203", "detail": detail, "retry": "never"}
+        serving = tidings.serve(FakeKey(script("")).service, server=leases.node.url)
+        with pytest.raises(PlanError, match="upgrade the nodes first"):
+            await asyncio.wait_for(serving, 30)
+
+
+async def test_a_page_that_cannot_be_read_uses_no_attempt_and_runs_no_code() -> None:
+    key = FakeKey(script("a"))
+    activation = {"run": "r1", "workflow": "start.v1", "input": {}, "key_prefix": "p"}
+    pages = {"records": [], "next_records": "r0.0", "signals": []}
+    async with leasing_to(key.service) as leases:
+        leases.faults["activation"] = problem(410)
+        outcome = await leases.handle(Start(), state={"version": 1}, activation=activation | pages)
+    assert (outcome["outcome"], key.n_activations) == ("unavailable", 0)

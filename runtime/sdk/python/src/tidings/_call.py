@@ -26,8 +26,7 @@ from ._stragglers import Stragglers
 from ._threads import HandlerThreads
 from ._transport import warn_once
 from ._wire import Delivery, Outcome, OutcomeKind
-from ._workflow.router import Router
-from ._workflow.runner import Start
+from ._workflow.runner import Start, WorkflowCall
 from .cx import Batch, Cx, Item, Scope
 from .errors import Unavailable, UnreadableState
 from .event import Timer
@@ -83,6 +82,8 @@ class Caller:
 
     def handler_of(self, delivery: Delivery) -> Handler | None:
         handler = self._find(delivery.topic, delivery.type)
+        if handler is None and delivery.activation:
+            return self.plan.wake_handler
         if handler is None and delivery.type == TIMER_TYPE:
             handler = self.plan.timers.get(None)
             with suppress(ValueError):
@@ -109,7 +110,7 @@ class Caller:
         """Calls the handler of a single event, or the reaction to its dead letter."""
         if postponed := self.stragglers.postpone(delivery):
             return postponed
-        if handler.workflow_role and not delivery.given_up:
+        if handler.workflow_role:
             return await self._call_workflow(handler, Cx(delivery, scope, host), row)
         try:
             event = handler.decode(delivery)
@@ -162,19 +163,19 @@ class Caller:
         delivery, scope = cx._delivery, cx._scope
         cx._handler_timeout = handler.timeout
         try:
-            router = Router(self.plan, handler, cx, row, self._start)
+            call = WorkflowCall(self.plan, handler, cx, self._start)
             if state_type := self.plan.state_type:
                 before = _load_state(state_type, row, cx)
             try:
-                handle = Function(router.handle, slice(0, 0), is_async=True)
+                handle = Function(call.handle, slice(0, 0), is_async=True)
                 await self._isolate(self._start_in_hooks, handle, (cx,))
             except Exception as error:
-                router.check_hooks(error)
+                call.check_hooks(error)
             else:
-                router.check_hooks(None)
+                call.check_hooks(None)
             if state_type:
                 _store_state(state_type, before, cx)
-            return _outcome_of_failed_read(cx) or router.outcome()
+            return _outcome_of_failed_read(cx) or call.outcome()
         except (Exception, CancelledError) as error:
             if cx._steps:
                 _renew_attempts(handler, delivery, cx._steps)

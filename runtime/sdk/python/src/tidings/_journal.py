@@ -26,7 +26,6 @@ _ENDINGS: dict[OutcomeKind, str] = {
     "undecodable": "dead",
     "unstorable": "dead",
     "release": "void",
-    "checkpoint": "void",
 }
 
 

@@ -28,7 +28,7 @@ _HUNG_AFTER = 60.0
 
 _SUCCESSES = {"ack", "skip"}
 # A retry with its own delay is no failure either.
-_WAITS = {"release", "checkpoint", "overdue", "no_capacity", "step_retry"}
+_WAITS = {"release", "overdue", "no_capacity", "step_retry"}
 
 
 class _Check(TypedDict):

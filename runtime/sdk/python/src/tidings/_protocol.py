@@ -1,6 +1,7 @@
 """The protocol's constants and rules that the generated wire types cannot express."""
 
 from base64 import b64decode
+from hashlib import sha256
 
 from msgspec import Raw, Struct
 
@@ -11,6 +12,12 @@ TIMER_TYPE = "tidings.timer.v1"
 ANSWERS_TYPE_PREFIX = "tidings.answers."
 TIMER_TOPIC_PREFIX = "tidings.timers."
 TICK_TOPIC_PREFIX = "tidings.schedules."
+# Only the node may use map and timer names with this prefix.
+RESERVED_PREFIX = "tidings."
+
+# Addresses a signal to one run, by the `token_of` its ID.
+RUN_HEADER = "workflowrun"
+CALLER_HEADER = "workflowcaller"
 
 # The size limit of one event, of a batch, and of the events that one handler call emits.
 EVENTS_BYTES_MAX = 1024 * 1024
@@ -48,6 +55,14 @@ def payload_of(event: Delivery | StoredEvent) -> bytes:
 
 def is_tombstone(event: Delivery | StoredEvent) -> bool:
     return event.data_base64 == "" and any(name == "kafka-tombstone" for name, _ in event.headers)
+
+
+def is_reserved(name: str) -> bool:
+    return name.startswith(RESERVED_PREFIX)
+
+
+def token_of(text: str) -> str:
+    return sha256(text.encode()).hexdigest()[:32]
 
 
 def is_finished(step: Step) -> bool:

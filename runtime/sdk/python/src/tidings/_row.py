@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from ._entries import Entries, Fetch, Skips
 from ._unknown_fields import UnknownFields
 from ._wire import ABSENT, Entry, EntryPage, EntryQuery, MapWrites, Outcome, StoredState
-from ._workflow.format import OPEN_RUN_ENTRY, OPEN_RUN_MAP, is_reserved
 from .state import Loaded, StateType
 
 
@@ -41,20 +40,10 @@ class MapDraft:
 class Row:
     """One key within one run. Only `apply` changes what a later call sees."""
 
-    __slots__ = (
-        "_decoded",
-        "_n_changes",
-        "_n_stored",
-        "_staged",
-        "_stored",
-        "_writes",
-        "cancellations",
-        "key",
-    )
+    __slots__ = ("_decoded", "_n_changes", "_n_stored", "_staged", "_stored", "_writes", "key")
 
     def __init__(self, key: str, delivered: StoredState) -> None:
         self.key = key
-        self.cancellations = delivered.cancellations
         self._stored = delivered
         # A copy of the state that no handler has seen.
         self._decoded: Loaded | None = None
@@ -64,10 +53,6 @@ class Row:
         # The writes of the earlier calls, which may be committed or not.
         self._writes: dict[str, dict[str, Entry | None]] = {}
         self._n_changes = 0
-        if delivered.open_run:
-            # Like an earlier call's write, it saves a read until a later write replaces it.
-            entry = Entry(OPEN_RUN_ENTRY, 1, delivered.open_run)
-            self._writes[OPEN_RUN_MAP] = {OPEN_RUN_ENTRY: entry}
 
     def take_state(self, state_type: StateType) -> Loaded:
         """Gives a call its own copy of the state. Raises `UnreadableState`."""
@@ -92,19 +77,16 @@ class Row:
         return Entries(None, writes)
 
     def apply(self, outcome: Outcome, state_version: int) -> None:
-        """Takes the outcome of a call. Only an ack or a checkpoint has changes."""
+        """Takes the outcome of a call. Only an ack has changes."""
         staged, self._staged = self._staged, None
-        if outcome.outcome == "checkpoint":
-            staged = None
-        elif outcome.outcome != "ack":
+        if outcome.outcome != "ack":
             return
         self._decoded = None if outcome.delete_state else staged
         if outcome.state or outcome.delete_state:
             value = outcome.state or ABSENT
             self._stored = StoredState(state_version, value, self._stored.revision)
         if outcome.delete_state:
-            self._n_stored = {map: it for map, it in self._n_stored.items() if is_reserved(map)}
-            self._writes = {map: it for map, it in self._writes.items() if is_reserved(map)}
+            self._n_stored, self._writes = {}, {}
         for map, changes in (outcome.maps or {}).items():
             self._apply_writes(map, changes)
         if outcome.maps or outcome.delete_state:

@@ -64,6 +64,8 @@ class Schemas(ABC):
             return
         for outcome in outcomes:
             requests = [request for ask in outcome.asks or () for request in ask.requests]
+            if outcome.turn and outcome.turn.wait:
+                requests += outcome.turn.wait.requests
             for encoded in [*(outcome.emit or ()), *requests]:
                 event = msgspec.json.decode(encoded, type=_TypeOnTopic)
                 self._check(event.topic, event.type)

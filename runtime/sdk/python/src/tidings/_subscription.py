@@ -37,6 +37,8 @@ _PAUSE_MAX_WITH_ATTEMPTS = 0.2
 _PAUSE_MAX = 1.0
 # A large report gets extra time for its upload.
 _BYTES_PER_SECOND_MIN = 100_000
+# How a node without the workflow engine refuses a plan with a workflow.
+_OUTDATED_NODE_TEXTS = ("a plan with a workflow needs a handler", "unknown field")
 
 _encode = msgspec.json.Encoder().encode
 _decode_grant = msgspec.json.Decoder(Grant).decode
@@ -74,6 +76,7 @@ class Subscription:
         # Whether that error is a node's rejection, as opposed to an outage.
         self.is_rejected = False
         self._plan = msgspec.Raw(_encode(plan.to_json()))
+        self._has_workflows = bool(plan.workflows)
         self._path = f"/v1/services/{plan.name}"
         self._identity = identity
         self._transport = transport
@@ -107,13 +110,20 @@ class Subscription:
             except Unavailable as error:
                 await self._fail_over(error)
             except Refused as error:
+                is_outdated = self._is_node_outdated(error)
+                if is_outdated and not self._has_joined:
+                    raise PlanError(
+                        f"the node is too old for the workflows of {self.name}; upgrade the nodes "
+                        f"first, and then this library (the node said: {error})"
+                    ) from None
                 if error.code and error.status in (400, 422) and not self._has_joined:
                     raise PlanError(f"the plan of {self.name} is refused: {error}") from None
                 self._note(error)
-                if error.code and error.status != 409:
+                if error.code and error.status != 409 and not is_outdated:
                     await asyncio.sleep(_PAUSE_MAX * random.uniform(0.5, 1.5))
                 else:
-                    # This URL leads to no node, or to a node that runs a Rust service of this name.
+                    # This URL leads to no node, to an outdated one, or to one that runs a Rust
+                    # service of this name.
                     await self._fail_over(error)
 
     def refresh(self) -> None:
@@ -170,6 +180,10 @@ class Subscription:
         request = RawRequest("POST", f"{self._path}/report", body, head)
         limit = _transport.PATIENCE + len(body) / _BYTES_PER_SECOND_MIN
         return transport.request_once(node, request, Receipt, limit)
+
+    def _is_node_outdated(self, error: Refused) -> bool:
+        is_about_plan = self._has_workflows and error.status in (400, 422)
+        return is_about_plan and any(text in str(error) for text in _OUTDATED_NODE_TEXTS)
 
     def _confirm(self, sent_at: float) -> None:
         if self.is_read_model and not self.is_catching_up:

@@ -15,17 +15,20 @@ CancellationOutcome: TypeAlias = Literal[
     "outbox_behind",
 ]
 
-FailureOutcome: TypeAlias = Literal[
-    "failed",
-    "cancelled",
-]
-
 FrameOp: TypeAlias = Literal[
     "publish",
     "subscribe",
     "report",
     "open_steps",
     "record_step",
+]
+
+OperationKindInput: TypeAlias = Literal[
+    "step",
+    "once",
+    "sleep",
+    "receive",
+    "ask",
 ]
 
 OutcomeKind: TypeAlias = Literal[
@@ -64,6 +67,14 @@ StepState: TypeAlias = Literal[
     "cancelled",
     "running",
     "retrying",
+]
+
+TurnEnding: TypeAlias = Literal[
+    "waiting",
+    "completed",
+    "failed",
+    "cancelled",
+    "continued",
 ]
 
 
@@ -172,7 +183,6 @@ class Cancellation(Struct, omit_defaults=True, gc=False):
     id: str | None = None
     key: str | None = None
     offset: int | None = None
-    parent: str | None = None
     run: str | None = None
 
 
@@ -201,9 +211,7 @@ class StoredState(Struct, omit_defaults=True, gc=False):
     version: int
     value: Raw = ABSENT
     revision: str | None = None
-    cancellations: tuple[str, ...] = ()
     maps: dict[str, int] | None = None
-    open_run: Raw = ABSENT
 
 
 class Entry(Struct, omit_defaults=True, gc=False):
@@ -294,9 +302,9 @@ class Delivery(Struct, omit_defaults=True, gc=False):
     token: str
     topic: str
     type: str
+    activation: ActivationInfo | None = None
     answers: AnswersPage | None = None
     asked_ms: int = 0
-    caller: str | None = None
     data: Raw = ABSENT
     data_base64: str | None = None
     given_up: GivenUp | None = None
@@ -304,7 +312,6 @@ class Delivery(Struct, omit_defaults=True, gc=False):
     headers: tuple[tuple[str, str], ...] = ()
     is_last_attempt: bool = False
     key: str = ""
-    original_service: str | None = None
     partition: int | None = None
     run: int | None = None
     state: StoredState | None = None
@@ -345,23 +352,9 @@ class ReplyLater(Struct, gc=False):
     services: list[str] = []
 
 
-class ReplyFailure(Struct, omit_defaults=True, gc=False):
-    outcome: FailureOutcome
-    error: str
-
-
 class TicketReply(Struct, omit_defaults=True, gc=False):
     ticket: str
     reply: Raw = ABSENT
-    failure: ReplyFailure | None = None
-
-
-class AckedDeadLetter(Struct, omit_defaults=True, gc=False):
-    id: str
-    type: str
-    data: Raw
-    error: str
-    headers: dict[str, str] | None = None
 
 
 class MapWrites(Struct, omit_defaults=True, gc=False):
@@ -378,7 +371,6 @@ class Outcome(Struct, omit_defaults=True, gc=False):
     asks: list[NewAsk] | None = None
     cancel_expiry: bool = False
     cancel_timers: list[str] | None = None
-    dead_letters: list[AckedDeadLetter] | None = None
     delay_ms: int | None = None
     delete_state: bool = False
     duration_us: int | None = None
@@ -386,7 +378,6 @@ class Outcome(Struct, omit_defaults=True, gc=False):
     expire_in_ms: int | None = None
     maps: dict[str, MapWrites] | None = None
     reply: Raw | None = None
-    reply_failure: ReplyFailure | None = None
     reply_is_null: bool = False
     reply_later: ReplyLater | None = None
     state: Raw | None = None
@@ -395,6 +386,7 @@ class Outcome(Struct, omit_defaults=True, gc=False):
     ticket_replies: list[TicketReply] | None = None
     timers: dict[str, int] | None = None
     trace: str | None = None
+    turn: Turn | None = None
     unreached_steps: list[str] | None = None
 
 
@@ -467,6 +459,102 @@ class RecordStepRequest(Struct, omit_defaults=True, gc=False):
 
 class RecordedStep(Response):
     step: Step | None = None
+
+
+class ActivationInfo(Struct, omit_defaults=True, gc=False):
+    run: str
+    workflow: str
+    key_prefix: str
+    records: list[Record]
+    signals: list[Signal]
+    input: Raw = ABSENT
+    cancelling: bool = False
+    next_records: str | None = None
+    next_signals: str | None = None
+    wait: OpenWait | None = None
+
+
+class OpenWait(Struct, omit_defaults=True, gc=False):
+    name: str
+    kind: str
+    timed_out: bool = False
+    until_ms: int | None = None
+
+
+class Record(Struct, omit_defaults=True, gc=False):
+    name: str
+    kind: str
+    state: str
+    value: Raw = ABSENT
+    answers: tuple[RecordedAnswer, ...] = ()
+    error: str | None = None
+    input_hash: str | None = None
+    outcome_unknown: bool = False
+    ticket: str | None = None
+    type: str | None = None
+
+
+class RecordedAnswer(Struct, omit_defaults=True, gc=False):
+    outcome: str
+    error: str | None = None
+    reply: Raw = ABSENT
+
+
+class Signal(Struct, omit_defaults=True, gc=False):
+    place: str
+    type: str
+    sent_ms: int
+    data: Raw = ABSENT
+    ticket: str | None = None
+
+
+class ActivationPageRequest(Struct, omit_defaults=True, gc=False):
+    token: str
+    page: str
+
+
+class ActivationPage(Response):
+    records: list[Record]
+    signals: list[Signal]
+    next: str | None = None
+
+
+class NewRecord(Struct, omit_defaults=True, gc=False):
+    name: str
+    kind: OperationKindInput
+    value: Raw = ABSENT
+    cancelled: bool = False
+    signal: str | None = None
+    timed_out: bool = False
+
+
+class SignalReply(Struct, omit_defaults=True, gc=False):
+    ticket: str
+    reply: Raw = ABSENT
+
+
+class NewWait(Struct, omit_defaults=True, gc=False):
+    name: str
+    kind: OperationKindInput
+    cancel_requests: bool = False
+    keys: list[str] = []
+    ready: bool = False
+    requests: list[Raw] = []
+    service: str | None = None
+    timeout_ms: int | None = None
+    types: list[str] = []
+    until_ms: int | None = None
+
+
+class Turn(Struct, omit_defaults=True, gc=False):
+    ending: TurnEnding
+    wait: NewWait | None = None
+    cancellation_raised: bool = False
+    error: str | None = None
+    records: list[NewRecord] = []
+    replies: list[SignalReply] = []
+    steps: list[Step] = []
+    value: Raw = ABSENT
 
 
 class StoredEvent(Struct, omit_defaults=True, gc=False):

@@ -17,10 +17,9 @@ from msgspec.structs import replace
 from . import _tracing, _wire, cancellation
 from ._async_io import AsyncTransport
 from ._postgres.outbox import Publication
-from ._protocol import PAGE_ITEMS_MAX, EndedAsk, check_size
+from ._protocol import CALLER_HEADER, PAGE_ITEMS_MAX, EndedAsk, check_size
 from ._schemas import AsyncSchemas, Schemas
 from ._transport import Body, Slots, Transport
-from ._workflow.format import CALLER_HEADER
 from .cancellation import Cancelled, EventRef
 from .duration import Duration, due_time, millis, seconds
 from .errors import (
@@ -690,6 +689,14 @@ class AsyncClient:
                 raise Unstorable(f"the answers cannot be read: {refused}") from None
             raise
 
+    async def _read_activation(
+        self, service: str, token: str, page: str, timeout: float
+    ) -> _wire.ActivationPage:
+        body = _encoder.encode(_wire.ActivationPageRequest(token, page))
+        path = f"{_path_of(service)}/activation"
+        # The answers of one ask can make a page many MiB, so a slow node need not be a hung one.
+        return await self._read("POST", path, body, _wire.ActivationPage, timeout, wait=timeout / 2)
+
     async def _read(
         self,
         method: str,
@@ -697,10 +704,13 @@ class AsyncClient:
         body: bytes | None,
         expected: type[Body],
         timeout: float | None = None,
+        wait: float = 0,
     ) -> Body:
         deadline = time.monotonic() + (timeout or self._timeout)
         with await self._requests.take(deadline):
-            return await self._transport.request(method, path, body, expected, deadline=deadline)
+            return await self._transport.request(
+                method, path, body, expected, deadline=deadline, wait=wait
+            )
 
     async def _admit(
         self, events: Sequence[Event | RawEvent], slots: Slots, deadline: float

@@ -18,7 +18,7 @@ from typing_extensions import TypeVar
 from . import _tracing, cancellation
 from ._blocking_io import complete
 from ._entries import Entries, Fetch
-from ._protocol import REPLY_BYTES_MAX
+from ._protocol import REPLY_BYTES_MAX, RESERVED_PREFIX, is_reserved
 from ._row import MapDraft, Row
 from ._step_guard import CHANGES_STATE, USES_TRANSACTION, Guard, Snapshot, reject, snapshot_of
 from ._step_testing import MemoryHost
@@ -36,7 +36,6 @@ from ._wire import (
     TicketReply,
     TopicOffset,
 )
-from ._workflow.format import RESERVED_PREFIX, is_reserved
 from .ask import AnsweredTypes, Ask, encode_context, types_of_handler
 from .blocking import Client
 from .cancellation import Cancelled, EventRef

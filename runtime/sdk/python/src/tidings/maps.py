@@ -10,10 +10,10 @@ from pydantic import TypeAdapter
 
 from ._blocking_io import complete
 from ._entries import Entries, Fetch
+from ._protocol import RESERVED_PREFIX, is_reserved
 from ._row import MapDraft
 from ._transport import warn_once
 from ._wire import Entry, EntryQuery
-from ._workflow.format import RESERVED_PREFIX, is_reserved
 from .errors import PlanError, UnreadableState
 from .failure import Unstorable
 from .key import join_key, split_key

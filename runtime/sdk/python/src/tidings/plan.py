@@ -7,14 +7,8 @@ from typing import Any, Literal, TypeAlias, TypedDict
 from ._answer_reader import AnswersType
 from ._bridged_key import check_bridged_key
 from ._decimals import parser_of
-from ._protocol import TIMER_TOPIC_PREFIX, is_tombstone, payload_of
+from ._protocol import RESERVED_PREFIX, TIMER_TOPIC_PREFIX, is_reserved, is_tombstone, payload_of
 from ._wire import Delivery
-from ._workflow.format import (
-    RESERVED_PREFIX,
-    WORKFLOW_ANSWERS_TYPE,
-    WORKFLOW_TIMER_TYPE,
-    is_reserved,
-)
 from .cx import Cx
 from .duration import Duration, millis, seconds
 from .errors import PlanError
@@ -29,9 +23,8 @@ Hook: TypeAlias = Callable[[Cx, Next], Awaitable[None]]
 # The first annotation of a handler or a reaction.
 Model: TypeAlias = type | AnswersType
 
-WorkflowRole: TypeAlias = Literal["start", "signal", "timer", "answers"]
+WorkflowRole: TypeAlias = Literal["start", "signal", "wake"]
 
-_PRIORITIES = ("low", "normal", "high")
 # The default and the limit of `max_silence`, in seconds.
 _SILENCE_DEFAULT = 30
 _SILENCE_MAX = 24 * 3600
@@ -162,7 +155,7 @@ class Handler:
     options: HandlerOptions
     schedule: Schedule | None = None
     takes_tombstones: bool = False
-    # These events go to the workflow router, which decides whose function runs.
+    # For these events, the node's activation decides whose function runs.
     workflow_role: WorkflowRole | None = None
 
     @property
@@ -214,7 +207,19 @@ class WorkflowPlan:
 
     handler: Handler
     receives: dict[str, type[Event]]
-    if_running: Literal["queue", "skip"]
+    skip_if_running: bool
+    keep_for_ms: int | None
+    keep_failed_for_ms: int | None
+
+    def to_json(self) -> dict[str, object]:
+        """The workflow in its start handler's part of a plan."""
+        signals = map(declaration_of, self.receives.values())
+        return {
+            "receives": [{"topic": signal.topic, "type": signal.type} for signal in signals],
+            "skip_if_running": self.skip_if_running,
+            "keep_for_ms": self.keep_for_ms,
+            "keep_failed_for_ms": self.keep_failed_for_ms,
+        }
 
 
 @dataclass(slots=True)
@@ -231,7 +236,7 @@ class Plan:
     handlers: list[Handler] = field(default_factory=list)
     # By the name of the timer. `None` takes all other names.
     timers: dict[str | None, Handler] = field(default_factory=dict)
-    # The handlers of answers and of workflow timers, by event type.
+    # The handlers of answers, by event type.
     internal: dict[str | None, Handler] = field(default_factory=dict)
     answered_types: dict[str, frozenset[str]] = field(default_factory=dict)
     reactions: dict[Model, Function] = field(default_factory=dict)
@@ -240,6 +245,8 @@ class Plan:
     tasks: list[tuple[Callable[[], Awaitable[object]], Restart]] = field(default_factory=list)
     # By the start event's type.
     workflows: dict[str, WorkflowPlan] = field(default_factory=dict)
+    # Takes the activations whose events are neither starts nor signals.
+    wake_handler: Handler | None = None
 
     @property
     def state_version(self) -> int | None:
@@ -278,22 +285,15 @@ class Plan:
             )
         self.add_handler(start)
         self.workflows[event_type] = workflow
-        # Any workflow can be woken by these handlers, so they get the most generous options.
-        priorities = [it.options.get("priority", "normal") for it in starts]
-        options = start.options | {"cancellable": False}
-        options["priority"] = max(priorities, key=_PRIORITIES.index)
-        options["max_silence"] = max(it.max_silence for it in starts)
-        shared = replace(start, timeout=max(it.timeout for it in starts), options=options)
+        # Any workflow can be woken by these handlers, so they get the longest timeout.
+        shared = replace(start, timeout=max(it.timeout for it in starts))
+        self.wake_handler = replace(shared, workflow_role="wake")
         self.handlers = [it for it in self.handlers if it.workflow_role != "signal"]
         signals = (model for it in self.workflows.values() for model in it.receives.values())
         for model in dict.fromkeys(signals):
             declared, parse = declaration_of(model), parser_of(model)
             signal = replace(shared, model=model, parse=parse, workflow_role="signal")
             self.add_handler(replace(signal, topic=declared.topic, event_type=declared.type))
-        shared = replace(shared, topic=TIMER_TOPIC_PREFIX + self.name, model=bytes, parse=bytes)
-        timer = replace(shared, event_type=WORKFLOW_TIMER_TYPE, workflow_role="timer")
-        answers = replace(shared, event_type=WORKFLOW_ANSWERS_TYPE, workflow_role="answers")
-        self.internal |= {it.event_type: it for it in (timer, answers)}
 
     def add_timer(self, name: str | None, handler: Handler) -> None:
         """Raises `PlanError` if the handler does not fit the service or its other timers."""
@@ -345,8 +345,13 @@ class Plan:
         """The plan in a request for a lease. Raises `PlanError` if it is incomplete."""
         if not self.handlers:
             raise PlanError(f"{self.name} has no event handler")
-        # To the node, all timers are one type with one handler.
-        handlers = self.handlers + list(self.timers.values())[:1] + list(self.internal.values())
+        # The node adds the handlers of signals. To it, all timers are one type with one handler.
+        handlers = [
+            handler
+            for handler in self.handlers
+            if handler.workflow_role != "signal" or handler.model in self.reactions
+        ]
+        handlers += [*list(self.timers.values())[:1], *self.internal.values()]
         if unhandled := self.reactions.keys() - {handler.model for handler in handlers}:
             name = name_of_model(unhandled.pop())
             raise PlanError(
@@ -370,10 +375,8 @@ class Plan:
         }
 
     def _workflow_fields(self, handler: Handler) -> dict[str, object]:
-        if handler.event_type not in self.workflows:
-            return {}
-        signals = map(declaration_of, self.workflows[handler.event_type].receives.values())
-        return {"workflow": {"receives": [{"topic": it.topic, "type": it.type} for it in signals]}}
+        workflow = self.workflows.get(handler.event_type or "")
+        return {"workflow": workflow.to_json()} if workflow else {}
 
     def _max_silence_ms(self, handler: Handler) -> int:
         timers = list(self.timers.values())

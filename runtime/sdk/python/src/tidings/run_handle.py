@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, Protocol, Self
 
+from ._protocol import RUN_HEADER, token_of
 from ._wire import Cancellation, RunResult, RunStatus
-from ._workflow.format import RUN_HEADER, token_of
 from .cancellation import Cancelled, EventRef
 from .duration import Duration
 from .errors import RunCancelled, RunError, RunFailed, RunTimeout
@@ -84,7 +84,7 @@ class RunHandle(Generic[Reply]):
         self._run = run
 
     async def result(self, timeout: Duration | None = None) -> Reply:
-        """Waits for the run's return value, which is kept for a day after the run finishes.
+        """Waits for the run's return value, which is kept for the workflow's `keep_for`.
 
         Raises `RunFailed`, `RunCancelled` or `RunNotFound`. After `timeout`, by default the
         client's, it raises `RunTimeout` and the run continues. A handler cannot wait for a run, and

@@ -52,6 +52,9 @@ _TICK_FORMS = {"(tick, cx)": slice(0, 2), "(tick)": slice(0, 1), "no arguments":
 _REACTION_FORMS = {"(event, error, cx)": slice(0, 3), "(event, error)": slice(0, 2)}
 
 _WORKFLOW_DEFAULTS = HandlerOptions(cancellable=True, on_max_attempts="pause_key")
+# How long a finished run can be kept, in seconds.
+_RETENTION_MIN = 600
+_RETENTION_MAX = 365 * 24 * 3600
 
 
 class Service(Generic[State]):
@@ -212,6 +215,8 @@ class Service(Generic[State]):
         *,
         receives: Iterable[type[Event]] = (),
         if_running: Literal["queue", "skip"] = "queue",
+        keep_for: Duration | None = None,
+        keep_failed_for: Duration | None = None,
         **options: Unpack[WorkflowOptions],
     ) -> Callable[[_Function], _Function]: ...
 
@@ -222,6 +227,8 @@ class Service(Generic[State]):
         *,
         receives: Iterable[type[Event]] = (),
         if_running: Literal["queue", "skip"] = "queue",
+        keep_for: Duration | None = None,
+        keep_failed_for: Duration | None = None,
         **options: Unpack[WorkflowOptions],
     ) -> Any:
         """Adds a workflow: a function that can wait for months. Its event starts a run.
@@ -243,6 +250,10 @@ class Service(Generic[State]):
         Args:
             receives: The signal types for `Workflow.receive`. Signals must have the run's key.
             if_running: What happens to a start with a different ID while the key has an open run.
+            keep_for: How long a finished run keeps its ID, result and timeline, from 10 minutes to
+                365 days. The default is a day. After that, its ID starts a new run.
+            keep_failed_for: How long a failed run stays visible, within the same range. The default
+                is a week.
             options: `timeout`, `retry` and the other `WorkflowOptions`.
         """
 
@@ -257,7 +268,8 @@ class Service(Generic[State]):
             declared, bound = declaration_of(model), bind(function, _WORKFLOW_FORMS)
             chosen = _WORKFLOW_DEFAULTS | cast(HandlerOptions, options)
             start = self._handler(bound, declared.topic, declared.type, model, False, chosen)
-            workflow = WorkflowPlan(replace(start, workflow_role="start"), signals, if_running)
+            start = replace(start, workflow_role="start")
+            workflow = WorkflowPlan(start, signals, if_running == "skip", kept_ms, failed_kept_ms)
             self._open_plan().add_workflow(declared.type, workflow)
             return function
 
@@ -267,6 +279,8 @@ class Service(Generic[State]):
             raise PlanError(f"if_running is {if_running!r}, but must be 'queue' or 'skip'")
         if isinstance(receives, type):
             raise PlanError(f"write receives=[{receives.__name__}]")
+        kept_ms = _retention_ms("keep_for", keep_for)
+        failed_kept_ms = _retention_ms("keep_failed_for", keep_failed_for)
         signals = {declaration_of(model).type: model for model in receives}
         return add(function) if function else add
 
@@ -587,6 +601,14 @@ def _check_workflow(plan: Plan, models: list[type]) -> None:
     for model in models:
         if declaration_of(model).key is None:
             raise PlanError(f"runs belong to keys, so declare {model.__name__} with a `key`")
+
+
+def _retention_ms(option: str, duration: Duration | None) -> int | None:
+    if duration is None:
+        return None
+    if not _RETENTION_MIN <= seconds(duration) <= _RETENTION_MAX:
+        raise PlanError(f"{option} is {duration!r}, but must be 10 minutes to 365 days")
+    return millis(duration)
 
 
 def _check_initial(name: str, state_type: StateType) -> None:

@@ -63,7 +63,7 @@ class _Context:
     @property
     def run_id(self) -> str:
         """The start event's ID, which `continue_as_new` keeps."""
-        return self._activation.run.id
+        return self._activation.info.run
 
     def progress(self, done: float, total: float | None = None, message: str | None = None) -> None:
         """Shows operators how far a running step has come; see `Cx.progress`."""

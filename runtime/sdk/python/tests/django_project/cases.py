@@ -409,6 +409,20 @@ class Captured(TestCase):
             self.assertEqual(client.ask(service, Add(), id=run.id), 3)
         self.assertEqual(notes(), ["first", "second"])
 
+    def test_a_captured_workflow_buffers_and_answers_signals(self) -> None:
+        service = tidings.Service("flows")
+
+        @service.workflow(receives=[Add])
+        def flow(job: Job, wf: tidings.BlockingWorkflow) -> None:
+            early, asked = wf.receive("early", Add), wf.receive("asked", Add)
+            wf.reply(asked, early.by + asked.by)
+
+        with capture_events() as events:
+            events.handle(service, Add(by=2))
+            events.handle(service, Job())
+            self.assertEqual(client.ask(service, Add(by=3)), 5)
+            self.assertRaises(tidings.RequestFailed, client.ask, service, Add())
+
     def test_handlers_keep_their_hooks_and_their_states(self) -> None:
         counter, seen = tidings.Service("counter", state=int), []
 

@@ -1,1 +1,1 @@
-"""The workflow runtime, built on maps, timers, asks, tickets and steps."""
+"""Replays workflow functions. The node routes their events and stores their runs."""

@@ -6,19 +6,30 @@ As with steps, the same coroutines serve both kinds of functions, and never yiel
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
-import msgspec
+from msgspec import Raw
 
 from .._decimals import parser_of
+from .._protocol import token_of
 from .._step_attempt import running_loop, yield_to_siblings
 from .._step_values import RenamedField, decode_result, encode_result, result_type
 from .._steps import check_name
-from .._wire import NewAsk
-from ..ask import Ask, encode_context
+from .._wire import (
+    ActivationPage,
+    NewAsk,
+    NewRecord,
+    NewWait,
+    OpenWait,
+    OperationKindInput,
+    Record,
+    Signal,
+    SignalReply,
+    Turn,
+)
+from ..ask import Ask
 from ..cx import Cx, _encode_reply
 from ..duration import Duration, due_time, millis, seconds
 from ..errors import ServiceError
@@ -33,27 +44,13 @@ from ..failure import (
     Unstorable,
     unwrap,
 )
+from ..plan import WorkflowPlan
 from ..state import StateType
-from .format import (
-    PARENT_HEADER,
-    REQUEST_MS_MAX,
-    SIGNAL_BYTES_MAX,
-    WAKE_TIMER,
-    WORKFLOW_ASK_TYPE,
-    AskResult,
-    Operation,
-    Record,
-    RecordOutcome,
-    Signal,
-    Value,
-    Wait,
-    token_of,
-)
-from .journal import value_of
 from .replay import Replay, WorkflowSteps, check_kind, current_once, overlap
-from .store import CANCELLED, RunStore
 
 _Result = TypeVar("_Result")
+
+CANCELLED = "the run was cancelled"
 
 # A longer backlog drains in several commits, so that their steps and writes fit their limits.
 _SIGNALS_PER_ACTIVATION_MAX = 32
@@ -69,37 +66,8 @@ _ANSWER_TEXTS = {
 _KNOWN_OUTCOMES = ("replied", "failed", "dead_letter", "no_reply")
 
 
-@dataclass(slots=True)
-class Trigger:
-    """What the waking event offers to the open wait."""
-
-    # The wake timer's due time.
-    due_ms: int | None = None
-    # It becomes `None` once a `receive` has taken it.
-    signal: Signal | None = None
-    answers: list[AskResult] | None = None
-
-
-@dataclass(eq=False)
-class Waiting(Exception):
-    """Ends an activation at an unfinished wait."""
-
-    wait: Wait
-    # The keys whose requests must be cancelled.
-    cancelled_keys: list[str] = field(default_factory=list)
-
-    def __str__(self) -> str:
-        return f"the run waits at {self.wait.name!r}"
-
-
-@dataclass(eq=False)
-class Continuing(Exception):
-    """Ends an activation at `continue_as_new`."""
-
-    input: Value
-
-    def __str__(self) -> str:
-        return "the run continues as new"
+class _Stopped(Exception):
+    """Ends an activation at an unfinished wait, or at `continue_as_new`."""
 
 
 class Activation:
@@ -107,27 +75,33 @@ class Activation:
 
     def __init__(
         self,
-        store: RunStore,
+        cx: Cx,
         replay: Replay,
         steps: WorkflowSteps,
-        trigger: Trigger,
+        workflow: WorkflowPlan,
         state_type: StateType | None,
     ) -> None:
-        self.cx = store.draft.cx
-        self.run = replay.run
+        self.cx = cx
+        self.info = replay.info
         self.steps = steps
         # Once this is set, nothing that the function does has any effect.
-        self.stop: Waiting | Continuing | None = None
-        self._store = store
-        self._draft = store.draft
+        self.stop: Turn | None = None
         self._replay = replay
-        self._trigger = trigger
+        self._workflow = workflow
         self._state_type = state_type
+        # The signals that were read and not taken. It is a copy, because a test can repeat a call.
+        self._signals = list(self.info.signals)
+        self._next_signals = self.info.next_signals
         self._n_signals = 0
-        # Unlike a pending cancellation, a stored one is the same in every attempt.
-        self._was_cancelled = self.run.cancellation == "requested"
         # The received events and their records, by the events' identities.
         self._received: dict[int, tuple[Event, Record]] = {}
+
+    async def read_records(self) -> None:
+        place = self.info.next_records
+        while place is not None:
+            page = await self._read_page(place)
+            self._replay.records |= {record.name: record for record in page.records}
+            place = page.next
 
     def value(self, name: str, make: Callable[[], object], returns: object) -> Any:
         """Like any step, it returns a coroutine only in an event loop."""
@@ -182,9 +156,8 @@ class Activation:
             if record is None:
                 raise Unstorable("wf.reply needs the same object that wf.receive returned")
             encoded = _encode_reply(reply_type_of(type(signal)), reply)
-            if record.ticket in self.run.signal_tickets:
-                self.run.signal_tickets.remove(record.ticket)
-                self._draft.answer(record.ticket, encoded)
+            if record.ticket:
+                self._replay.replies.append(SignalReply(record.ticket, encoded))
 
         return self._start(name, "once", partial(self._once, name, answer, Any, uses_state=False))
 
@@ -238,7 +211,7 @@ class Activation:
         if attempt.is_over or attempt.is_unwinding:
             raise Interrupted
 
-    def _claim(self, name: str, kind: Operation) -> Record | None:
+    def _claim(self, name: str, kind: OperationKindInput) -> Record | None:
         """Returns the record to replay."""
         if frame := self.steps.attempt.frame:
             raise Unstorable(f"the {kind} {name!r} is inside the step {frame.name!r}; move it out")
@@ -246,28 +219,29 @@ class Activation:
         if self.steps.finished(name):
             check_kind(name, "step", kind)
         self._replay.unhandled.clear()
-        return self._replay.journal.records.get(name)
+        return self._replay.records.get(name)
 
     async def _wait(
-        self, name: str, kind: Operation, resolve: Callable[[Wait, bool], Awaitable[Record]]
+        self, wait: NewWait, resolve: Callable[[OpenWait | None], Awaitable[Record]]
     ) -> Record:
-        """`resolve` gets the wait and whether it is new. It suspends unless the wait is over."""
+        """`resolve` gets the open wait, or `None` for a new one. It suspends unless it is over."""
+        name, replay = wait.name, self._replay
         check_name(name, "a wait")
-        replay, record = self._replay, self._claim(name, kind)
-        if record is None:
-            await self._become_only_operation(name)
-        if kind != "ask":
+        record = self._claim(name, wait.kind)
+        open_wait = self.info.wait if self.info.wait and self.info.wait.name == name else None
+        if wait.kind != "ask":
             replay.end_shield()
-        if record:
+        if record and not open_wait:
             return record
-        if (wait := self.run.wait) and wait.name == name:
+        await self._become_only_operation(name)
+        if open_wait:
             replay.has_reached_wait = True
+        elif wait.kind == "ask" and not wait.keys:
+            # An empty ask has no record, so a replay passes it on its way to the open wait.
+            record = Record(name, "ask", "succeeded")
         else:
-            replay.check_reached_wait(f"the new {kind} {name!r}")
-            wait = Wait(name, kind, self._draft.now_ms())
-        record = replay.added[name] = await resolve(wait, wait is not self.run.wait)
-        if kind != "ask":
-            self._draft.timers[WAKE_TIMER] = None
+            replay.check_reached_wait(f"the new {wait.kind} {name!r}")
+        record = record or await resolve(open_wait)
         replay.active_wait = None
         return record
 
@@ -292,40 +266,30 @@ class Activation:
         self.steps.check_awaited("wf")
         self.steps.check_none_dropped(name)
 
-    def _suspend(self, name: str, stop: Waiting | Continuing) -> NoReturn:
+    def _suspend(self, name: str, turn: Turn) -> NoReturn:
         self._check_alone(name)
-        self.stop = stop
-        raise stop
+        self.stop = turn
+        raise _Stopped(f"the run waits at {name!r}" if turn.wait else "the run continues as new")
 
-    def _record(self, wait: Wait, outcome: RecordOutcome, json: bytes = b"") -> Record:
-        # The wait ended with the waking event, however long later steps are retried.
-        end_ms = min(self._draft.now_ms(), round(self.cx.time.timestamp() * 1000))
-        duration_ms = max(0, end_ms - wait.started_ms)
-        return Record(wait.name, wait.kind, outcome, wait.started_ms, duration_ms, value_of(json))
+    def _cancel_or_suspend(self, wait: NewWait) -> Record:
+        if not self._replay.is_cancelling:
+            self._suspend(wait.name, Turn("waiting", wait))
+        self._replay.added[wait.name] = NewRecord(wait.name, wait.kind, cancelled=True)
+        return Record(wait.name, wait.kind, "cancelled")
 
     def _cancelled(self, name: str, outcome_unknown: bool = False) -> StepCancelled:
         self._replay.note_failure(name, is_cancellation=True)
         return StepCancelled(name, CANCELLED, outcome_unknown)
 
-    def _set_deadline(self, wait: Wait, when: datetime | Duration) -> None:
-        if isinstance(when, datetime):
-            wait.until_ms = millis(due_time(when).timestamp())
-        else:
-            wait.until_ms = wait.started_ms + millis(when)
-        self._draft.timers[WAKE_TIMER] = max(0, wait.until_ms - wait.started_ms)
-
     async def _sleep(self, name: str, when: datetime | Duration) -> StepCancelled | None:
-        async def resolve(wait: Wait, is_new: bool) -> Record:
-            if not is_new and self._trigger.due_ms is not None:
-                return self._record(wait, "succeeded")
-            if self._replay.is_cancelling:
-                return self._record(wait, "cancelled")
-            if is_new:
-                self._set_deadline(wait, when)
-            self._suspend(name, Waiting(wait))
+        wait = NewWait(name, "sleep")
 
-        record = await self._wait(name, "sleep", resolve)
-        return self._cancelled(name) if record.outcome == "cancelled" else None
+        async def resolve(_open_wait: OpenWait | None) -> Record:
+            _set_deadline(wait, when)
+            return self._cancel_or_suspend(wait)
+
+        record = await self._wait(wait, resolve)
+        return self._cancelled(name) if record.state == "cancelled" else None
 
     async def _receive(
         self,
@@ -336,73 +300,72 @@ class Activation:
         where: Callable[[Any], object] | None,
     ) -> Event | StepCancelled | None:
         models = {declaration_of(model).type: model for model in types}
-        deadline = until or timeout
+        wait, deadline = NewWait(name, "receive", types=list(models)), until or timeout
 
-        def matches(wait: Wait, signal: Signal) -> bool:
-            if until and wait.until_ms is not None and signal.arrived_ms > wait.until_ms:
-                return False
-            if signal.type not in models or (signal.run and signal.run != self.run.token):
+        def matches(sent_by_ms: int | None, signal: Signal) -> bool:
+            is_late = sent_by_ms is not None and signal.sent_ms > sent_by_ms
+            if is_late or signal.type not in models:
                 return False
             parse = parser_of(models[signal.type])
-            return where is None or bool(where(_decode(name, parse, signal.json.encode())))
+            return where is None or bool(where(_decode(name, parse, signal.data)))
 
-        async def resolve(wait: Wait, is_new: bool) -> Record:
+        async def resolve(open_wait: OpenWait | None) -> Record:
             for event_type, model in models.items():
-                if not self._store.receives(self.run, event_type):
+                if event_type not in self._workflow.receives:
                     raise Unstorable(f"add {model.__name__} to the workflow's `receives`")
-            if is_new and timeout is not None and (until or seconds(timeout) < 0):
+            if not open_wait and timeout is not None and (until or seconds(timeout) < 0):
                 raise Unstorable(
                     f"the timeout of {name!r} is negative or combined with `until`; "
                     "for a fixed deadline, pass only `until=`"
                 )
-            if is_new and deadline is not None:
-                self._set_deadline(wait, deadline)
-            wait.types = list(models)
-            return await self._resolve_receive(wait, is_new, partial(matches, wait))
+            if not open_wait and deadline is not None:
+                _set_deadline(wait, deadline)
+            sent_by_ms = (open_wait or wait).until_ms if until else None
+            signal = await self._find_signal(partial(matches, sent_by_ms))
+            if signal and self._n_signals < _SIGNALS_PER_ACTIVATION_MAX:
+                return self._take(name, signal)
+            if signal:
+                wait.ready = True
+                self._suspend(name, Turn("waiting", wait))
+            if open_wait and open_wait.timed_out:
+                self._replay.added[name] = NewRecord(name, "receive", timed_out=True)
+                return Record(name, "receive", "timed_out")
+            return self._cancel_or_suspend(wait)
 
-        record = await self._wait(name, "receive", resolve)
-        if record.outcome == "cancelled":
+        record = await self._wait(wait, resolve)
+        if record.state == "cancelled":
             return self._cancelled(name)
-        if record.outcome == "timed_out" and deadline is not None:
+        if record.state == "timed_out" and deadline is not None:
             return None
         if record.type not in models:
             raise _misfit(name, f"it is {record.type or 'a timeout'}")
-        event: Event = _decode(name, parser_of(models[record.type]), self._json_of(record))
+        event: Event = _decode(name, parser_of(models[record.type]), record.value)
         self._received[id(event)] = (event, record)
         return event
 
-    async def _resolve_receive(
-        self, wait: Wait, is_new: bool, matches: Callable[[Signal], bool]
-    ) -> Record:
-        trigger, buffered = self._trigger, await self._store.signals()
-        entry = next((name for name, signal in buffered.items() if matches(signal)), None)
-        # The run must not advance with an event that will become a dead letter.
-        is_oversized = (
-            trigger.signal and len(msgspec.json.encode(trigger.signal)) > SIGNAL_BYTES_MAX
-        )
-        if entry and self._n_signals < _SIGNALS_PER_ACTIVATION_MAX and not is_oversized:
-            return self._take(wait, await self._store.remove_signal(entry))
-        if not entry and (arriving := trigger.signal) and matches(arriving):
-            trigger.signal = None
-            return self._take(wait, arriving)
-        if not is_new and trigger.due_ms is not None and wait.until_ms is not None:
-            if trigger.due_ms >= wait.until_ms:
-                return self._record(wait, "timed_out")
-            self._draft.timers[WAKE_TIMER] = max(0, wait.until_ms - self._draft.now_ms())
-        # An unwanted signal may not fit the buffer, so the cancel timer's event compensates.
-        if self._replay.is_cancelling and not entry and trigger.signal is None:
-            return self._record(wait, "cancelled")
-        if entry:
-            self._draft.timers[WAKE_TIMER] = 0
-        self._suspend(wait.name, Waiting(wait))
+    async def _find_signal(self, matches: Callable[[Signal], bool]) -> Signal | None:
+        """Returns the oldest match, and reads further pages only while there is none."""
+        found = next(filter(matches, self._signals), None)
+        while found is None and self._next_signals is not None:
+            page = await self._read_page(self._next_signals)
+            self._signals += page.signals
+            self._next_signals = page.next
+            found = next(filter(matches, page.signals), None)
+        return found
 
-    def _take(self, wait: Wait, signal: Signal) -> Record:
+    def _take(self, name: str, signal: Signal) -> Record:
+        self._signals.remove(signal)
         self._n_signals += 1
-        record = self._record(wait, "succeeded", signal.json.encode())
+        self._replay.added[name] = NewRecord(name, "receive", signal=signal.place)
+        record = Record(name, "receive", "succeeded", signal.data)
         record.type, record.ticket = signal.type, signal.ticket
-        if signal.ticket:
-            self._store.add_signal_caller(self.run, signal.ticket)
         return record
+
+    async def _read_page(self, place: str) -> ActivationPage:
+        cx = self.cx
+        with cx._reading():
+            reader, token = cx._reader(is_blocking=running_loop() is None), cx._delivery.token
+            return await reader._read_activation(cx.service, token, place, cx._read_timeout())
 
     async def _ask(
         self,
@@ -412,62 +375,33 @@ class Activation:
         timeout: Duration,
         select: Callable[[list[Any]], object],
     ) -> object:
-        keys = [key_of(request) or "" for request in requests]
-        keys_hash = token_of("\n".join(keys))[:16]
+        wait = NewWait(name, "ask", service=service)
+        wait.keys = [key_of(request) or "" for request in requests]
 
-        async def resolve(wait: Wait, is_new: bool) -> Record:
-            is_cancelling, answers = self._replay.is_cancelling, self._trigger.answers
-            token = token_of(f"{self.run.key_prefix}\n{name}\n{wait.started_ms}\n{keys_hash}")
-            if not is_new and token != wait.token:
-                raise _other_requests(name)
-            if is_new and not requests:
-                return self._record(wait, "succeeded", b"[]")
-            if is_new and is_cancelling:
-                return self._record(wait, "cancelled")
-            if is_new:
-                self._send(wait, token, service, requests, timeout)
-            if is_new or answers is None:
-                cancelled_keys = dict.fromkeys(filter(None, keys)) if is_cancelling else ()
-                self._suspend(name, Waiting(wait, list(cancelled_keys)))
-            outcomes, json = {it.outcome for it in answers}, msgspec.json.encode(answers)
-            if is_cancelling and self._was_cancelled and "cancelled" in outcomes:
-                return self._record(wait, "cancelled", json)
-            return self._record(wait, "succeeded" if outcomes == {"replied"} else "failed", json)
+        async def resolve(open_wait: OpenWait | None) -> Record:
+            if open_wait:
+                # It stays open, so that a compensation never overlaps the work that it undoes.
+                wait.cancel_requests = self._replay.is_cancelling
+                self._suspend(name, Turn("waiting", wait))
+            if not self._replay.is_cancelling:
+                Ask(self.cx, NewAsk(0, 0, wait.requests), None, {}).add_all(service, requests)
+                wait.types = list(dict.fromkeys(declaration_of(type(it)).type for it in requests))
+                wait.timeout_ms = millis(timeout)
+            return self._cancel_or_suspend(wait)
 
-        record = await self._wait(name, "ask", resolve)
-        if record.input_hash not in (None, keys_hash):
-            raise _other_requests(name)
-        record.input_hash = keys_hash
-        results = _results_of(name, requests, self._json_of(record)) if record.value else []
-        if record.outcome == "cancelled":
-            cancelled = self._cancelled(name, outcome_unknown=bool(results))
-            cancelled.results = results
-            return cancelled
-        if record.outcome == "failed":
-            self._replay.note_failure(name, is_cancellation=False)
-        return select(results)
-
-    def _send(
-        self, wait: Wait, token: str, service: str, requests: list[Request[Any]], timeout: Duration
-    ) -> None:
-        cx, timeout_ms = self.cx, min(millis(timeout), REQUEST_MS_MAX)
-        types = [declaration_of(type(request)).type for request in requests]
-        for request, event_type in zip(requests, types, strict=True):
-            is_own = event_type in self._store.workflows or self._store.receives(
-                self.run, event_type
+        record = await self._wait(wait, resolve)
+        if record.input_hash not in (None, token_of("\n".join(wait.keys))[:16]):
+            raise Unstorable(
+                f"the ask {name!r} was sent with other keys or in another order, so its replies "
+                "would not match; sort the requests, and use wf.uuid for new keys"
             )
-            if is_own and service == cx.service and key_of(request) == cx.key:
-                raise Unstorable(
-                    f"the ask {wait.name!r} would deadlock, because it waits for a workflow of the "
-                    "run's own key; give the request another key"
-                )
-        wait.token = token
-        wait.service, wait.types = service, list(dict.fromkeys(types))
-        wait.until_ms = wait.started_ms + timeout_ms
-        ask = NewAsk(timeout_ms, len(cx._ack.emit or ()), [], context=encode_context(wait.token))
-        Ask(cx, ask, None, {PARENT_HEADER: wait.token}).add_all(service, requests)
-        ask.type = WORKFLOW_ASK_TYPE
-        cx._ack.asks = [*(cx._ack.asks or ()), ask]
+        if record.state == "cancelled":
+            cancelled = self._cancelled(name, outcome_unknown=bool(record.answers))
+            cancelled.results = _results_of(record, requests) if record.answers else []
+            return cancelled
+        if record.state == "failed":
+            self._replay.note_failure(name, is_cancellation=False)
+        return select(_results_of(record, requests))
 
     async def _once(
         self, name: str, change: Callable[[Cx], object], returns: object, uses_state: bool
@@ -486,15 +420,14 @@ class Activation:
                     f"the once {name!r} overlaps {running[0]!r}, so a retry might change the "
                     "state in another order; call it before or after the concurrent work"
                 )
-            started_ms, result = self._draft.now_ms(), await self._change(name, change)
+            result = await self._change(name, change)
             try:
-                value = value_of(encode_result(adapter, result))
+                value = Raw(encode_result(adapter, result))
             except Exception as error:
                 raise Unstorable(f"cannot record the result of the once {name!r}") from error
-            duration_ms = self._draft.now_ms() - started_ms
-            record = Record(name, "once", "succeeded", started_ms, duration_ms, value)
-            self._replay.added[name] = record
-        return _decode(name, partial(decode_result, adapter), self._json_of(record))
+            self._replay.added[name] = NewRecord(name, "once", value)
+            record = Record(name, "once", "succeeded", value)
+        return _decode(name, partial(decode_result, adapter), record.value)
 
     async def _change(self, name: str, change: Callable[[Cx], object]) -> object:
         cx, state_type = self.cx, self._state_type
@@ -529,16 +462,20 @@ class Activation:
             new = encode(event, None, None)
         except ValueError as error:
             raise Unstorable("cannot encode the event of continue_as_new") from error
-        if new.type != self.run.workflow or new.key != self.cx.key:
+        if new.type != self.info.workflow or new.key != self.cx.key:
             raise Unstorable("continue_as_new needs an event with the run's start type and key")
-        self._suspend("continue_as_new", Continuing(Value(bytes(new.data).decode())))
-
-    def _json_of(self, record: Record) -> bytes:
-        return self._replay.journal.json_of(record.value)
+        self._suspend("continue_as_new", Turn("continued", value=new.data))
 
 
-def _results_of(name: str, requests: list[Request[Any]], json: bytes) -> list[Any]:
-    answers = msgspec.json.decode(json, type=list[AskResult])
+def _set_deadline(wait: NewWait, when: datetime | Duration) -> None:
+    if isinstance(when, datetime):
+        wait.until_ms = millis(due_time(when).timestamp())
+    else:
+        wait.timeout_ms = millis(when)
+
+
+def _results_of(record: Record, requests: list[Request[Any]]) -> list[Any]:
+    name, answers = record.name, record.answers
     if len(answers) != len(requests):
         raise _misfit(name, f"it has {len(answers)} answers for {len(requests)} requests")
     results: list[Any] = []
@@ -546,28 +483,21 @@ def _results_of(name: str, requests: list[Request[Any]], json: bytes) -> list[An
         outcome = answer.outcome
         if outcome == "replied":
             parse = partial(decode_reply, type(request))
-            results.append(_decode(name, parse, bytes(answer.reply) or b"null"))
+            results.append(_decode(name, parse, answer.reply))
         else:
             text = answer.error or _ANSWER_TEXTS.get(outcome, "the answer is unavailable")
             results.append(AskFailed(name, text, outcome not in _KNOWN_OUTCOMES, outcome, results))
     return results
 
 
-def _decode(name: str, parse: Callable[[bytes], _Result], json: bytes) -> _Result:
+def _decode(name: str, parse: Callable[[bytes], _Result], json: Raw) -> _Result:
     try:
-        return parse(json)
+        return parse(bytes(json) or b"null")
     except RenamedField as error:
         # During a rolling deploy, another instance may know both fields.
         raise ServiceError(f"the recorded value of {name!r} does not match its type") from error
     except Exception as error:
         raise _misfit(name, "it cannot be decoded") from error
-
-
-def _other_requests(name: str) -> Unstorable:
-    return Unstorable(
-        f"the ask {name!r} was sent with other keys or in another order, so its replies would not "
-        "match; sort the requests, and use wf.uuid for new keys"
-    )
 
 
 def _misfit(name: str, reason: str) -> Unstorable:

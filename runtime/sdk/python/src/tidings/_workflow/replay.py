@@ -4,22 +4,19 @@ import asyncio
 import inspect
 from collections.abc import Coroutine
 from contextvars import ContextVar
-from typing import Any, NoReturn
-
-import msgspec
+from typing import Any, Literal, NoReturn
 
 from .._protocol import is_finished
 from .._step_attempt import Frame, yield_to_siblings
 from .._step_guard import Guard
-from .._step_policy import cancelled
 from .._step_testing import MemoryHost, StepProbe
 from .._steps import Steps
-from .._wire import OpenSteps, Step
+from .._wire import ActivationInfo, NewRecord, OpenSteps, Record, SignalReply, Step
 from ..cx import Cx
 from ..failure import Unstorable
-from .draft import encode
-from .format import RECORDS_MAX, Operation, Record, Run
-from .journal import Journal, value_of
+
+# The node checks this only at a wait, which a runaway loop never reaches.
+_RECORDS_MAX = 10_000
 
 # The name of the `once` whose function contains the running code.
 current_once = ContextVar[str | None]("tidings_once", default=None)
@@ -28,12 +25,17 @@ current_once = ContextVar[str | None]("tidings_once", default=None)
 class Replay:
     """What one activation has passed so far. Its checks raise `Unstorable`."""
 
-    def __init__(self, run: Run, journal: Journal) -> None:
-        self.run = run
-        self.journal = journal
+    def __init__(self, info: ActivationInfo) -> None:
+        self.info = info
+        self.records = {record.name: record for record in info.records}
         # The names outside the journal in order of use, each with its record once it has one.
-        self.added: dict[str, Record | None] = {}
-        self.has_reached_wait = run.wait is None
+        self.added: dict[str, NewRecord | None] = {}
+        self.replies: list[SignalReply] = []
+        self.has_reached_wait = info.wait is None
+        # Replaying a cancelled record raises it again, so the node need not report that state.
+        self.cancellation: Literal["requested", "raised"] | None = (
+            "requested" if info.cancelling else None
+        )
         # The raised failures that no step, once or wait has followed yet.
         self.unhandled: set[str] = set()
         # Steps and asks may be a compensation, so a cancellation skips them.
@@ -50,29 +52,35 @@ class Replay:
     @property
     def is_cancelling(self) -> bool:
         is_due = self.has_reached_wait and not self.is_shielded
-        return is_due and self.run.cancellation == "requested"
+        return is_due and self.cancellation == "requested"
 
-    def claim(self, name: str, kind: Operation) -> None:
+    def claim(self, name: str, kind: str) -> None:
         if outer := current_once.get():
             raise Unstorable(f"the {kind} {name!r} is inside the once {outer!r}; move it out")
         if name in self._names:
             raise _repeated(name)
         self._names.add(name)
-        record, wait = self.journal.records.get(name), self.run.wait
+        record, wait = self.records.get(name), self.info.wait
         if earlier := record or (wait if wait and wait.name == name else None):
             check_kind(name, earlier.kind, kind)
-        elif len(self.journal.records) + len(self.added) >= RECORDS_MAX:
+        elif len(self.records) + len(self.added) >= _RECORDS_MAX:
             raise Unstorable(
-                f"the {kind} {name!r} exceeds the limit of {RECORDS_MAX} records; "
+                f"the {kind} {name!r} exceeds the limit of {_RECORDS_MAX} records; "
                 "call wf.continue_as_new to start with an empty journal"
             )
         if record is None:
             self.added[name] = None
 
+    def new_records(self, steps: list[Step]) -> list[NewRecord]:
+        """The newly finished operations in order of use, followed by any unreached steps."""
+        names = [step.name for step in steps if step.name not in self.records]
+        added = self.added | {name: NewRecord(name, "step") for name in names}
+        return [record for record in added.values() if record]
+
     def note_failure(self, name: str, is_cancellation: bool) -> None:
         self.is_shielded = True
         if is_cancellation:
-            self.run.cancellation = "raised"
+            self.cancellation = "raised"
         else:
             self.unhandled.add(name)
 
@@ -81,7 +89,7 @@ class Replay:
         self.recent_steps.clear()
 
     def check_reached_wait(self, place: str) -> None:
-        if (wait := self.run.wait) and not self.has_reached_wait:
+        if (wait := self.info.wait) and not self.has_reached_wait:
             raise Unstorable(
                 f"the function reached {place}, but the run is waiting at the {wait.kind} "
                 f"{wait.name!r}; restore that wait, and guard the change with wf.patched"
@@ -117,21 +125,8 @@ class WorkflowSteps(Steps):
         step = self._records.get(name)
         return step if step and is_finished(step) else None
 
-    def new_records(self) -> dict[str, Record]:
-        known = self._replay.journal.records
-        steps = [it for it in self._records.copy().values() if is_finished(it)]
-        return {it.name: _record_of(it) for it in steps if it.name not in known}
-
-    def terminated_records(self, now_ms: int) -> list[Record]:
-        """The open wait and all of the event's steps, which show where a terminated run stopped."""
-        steps = [it if is_finished(it) else cancelled(it, it) for it in self._records.values()]
-        records = list(map(_record_of, steps))
-        if wait := self._replay.run.wait:
-            duration_ms = max(0, now_ms - wait.started_ms)
-            records.insert(
-                0, Record(wait.name, wait.kind, "cancelled", wait.started_ms, duration_ms)
-            )
-        return records
+    def all_finished(self) -> list[Step]:
+        return [step for step in self._records.copy().values() if is_finished(step)]
 
     def _use_name(self, name: str) -> None:
         if self.attempt.suspension is None:
@@ -144,11 +139,11 @@ class WorkflowSteps(Steps):
             replay.unhandled.clear()
         if not frame.parents:
             replay.recent_steps.add(frame.name)
-        record = replay.journal.records.get(frame.name)
+        record = replay.records.get(frame.name)
         if record and frame.parents and replay.has_reached_wait:
             # A replay skips inner steps, so `claim` has not seen the earlier use.
             raise _repeated(frame.name)
-        return _step_of(record, replay.journal.json_of(record.value)) if record else None
+        return _step_of(record) if record else None
 
     async def _admit(self, frame: Frame) -> None:
         replay = self._replay
@@ -169,7 +164,7 @@ class WorkflowSteps(Steps):
         return name not in self.values and super()._follows_failure(name)
 
     def _key_prefix(self, opened: OpenSteps) -> str:
-        return self._replay.run.key_prefix
+        return self._replay.info.key_prefix
 
     async def _raise_failure(self, frame: Frame, record: Step) -> NoReturn:
         frame.fails_first = record.state == "cancelled"
@@ -182,7 +177,7 @@ class WorkflowSteps(Steps):
             self._replay.note_failure(record.name, record.state == "cancelled")
 
 
-def check_kind(name: str, recorded: Operation, used: Operation) -> None:
+def check_kind(name: str, recorded: str, used: str) -> None:
     if recorded != used:
         raise Unstorable(
             f"the name {name!r} was recorded as `{recorded}`, but is now used for `{used}`; "
@@ -203,24 +198,9 @@ def _repeated(name: str) -> Unstorable:
     )
 
 
-def _record_of(step: Step) -> Record:
-    record = Record(step.name, "step", "succeeded", step.started_ms, step.duration_ms)
-    record.input_hash = step.input_hash
-    if step.state == "succeeded":
-        record.value = value_of(bytes(step.result))
-    else:
-        record.outcome = "cancelled" if step.state == "cancelled" else "failed"
-        record.value = value_of(encode(step.error))
-        record.outcome_unknown = step.outcome_unknown
-    return record
-
-
-def _step_of(record: Record, json: bytes) -> Step:
-    step = Step(record.name, record.started_ms, record.duration_ms, record.input_hash)
-    if record.outcome == "succeeded":
-        step.result = msgspec.Raw(json)
-    else:
-        step.state = "cancelled" if record.outcome == "cancelled" else "failed"
-        step.error = msgspec.json.decode(json)
+def _step_of(record: Record) -> Step:
+    step = Step(record.name, 0, 0, record.input_hash, result=record.value, error=record.error)
+    if record.state != "succeeded":
+        step.state = "cancelled" if record.state == "cancelled" else "failed"
         step.outcome_unknown, step.handled = record.outcome_unknown, True
     return step

@@ -1,14 +1,17 @@
-"""Calls a workflow's function once, and turns the way it ends into the run's next state."""
+"""Calls a workflow's function once, and turns the way it ends into the turn of an ack."""
 
 import asyncio
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from typing import TypeAlias
 
-from .._wire import Cancellation
-from ..cx import _encode_reply
-from ..errors import Refused, ServiceError
+import msgspec
+
+from .._bridged_key import UnconfirmedKey
+from .._protocol import is_tombstone
+from .._wire import ActivationInfo, Outcome, Step, Turn
+from ..cx import Cx, _encode_reply
 from ..event import reply_type_of
 from ..failure import (
     Fatal,
@@ -22,194 +25,197 @@ from ..failure import (
     describe,
     unwrap,
 )
-from ..plan import Function, Plan, WorkflowPlan
+from ..plan import Function, Handler, Plan
 from ..workflow import BlockingWorkflow, Workflow
-from .activation import Activation, Continuing, Trigger, Waiting
-from .format import (
-    CANCEL_TIMER_PREFIX,
-    JOURNAL_BYTES_MAX,
-    TERMINATE_TIMER_PREFIX,
-    WAKE_TIMER,
-    FinalState,
-    Run,
-)
-from .journal import Journal
+from .activation import CANCELLED, Activation
 from .replay import Replay, WorkflowSteps
-from .store import CANCELLED, RunStore
 
 log = logging.getLogger("tidings")
 
 # Calls a function in the event loop or in a thread, with a part of the offered arguments.
 Start: TypeAlias = Callable[[Function, tuple[object, ...]], Awaitable[object]]
 
-_CONCURRENT_CANCELLATIONS = 16
+# A report may have 1.5 MiB, and adds a few fields to its ack.
+_ACK_BYTES_MAX = 1535 << 10
+# Larger steps cost more to send again than the node's read that they would save.
+_COPIED_STEPS_BYTES_MAX = 64 << 10
+_HOOK_SETTLES = (
+    "a hook skipped or rejected an event that a run depends on; let it await `call_next`"
+)
+
+_encode = msgspec.json.Encoder().encode
 
 
-def is_affected(run: Run, prefix: str, cancellations: Collection[str]) -> bool:
-    """Whether a pending timer with this prefix names the run or its parent."""
-    if not cancellations:
-        return False
-    return any(token and prefix + token in cancellations for token in (run.token, run.parent))
+class WorkflowCall:
+    """Handles one event. `Fatal` and `Skip` settle only that event, and leave all runs alone."""
 
-
-class Runner:
-    def __init__(self, plan: Plan, store: RunStore, run: Run, start: Start) -> None:
-        self._plan = plan
-        self._store = store
-        self._run = run
-        self._start = start
-        self._cx = store.draft.cx
-        self._journal = Journal(store.draft, run)
-        self._replay = Replay(run, self._journal)
-        self._workflow = workflow = plan.workflows.get(run.workflow)
-        task = asyncio.current_task() if workflow and _is_async(workflow) else None
-        self._steps = WorkflowSteps(self._cx, self._replay, task)
+    def __init__(self, plan: Plan, handler: Handler, cx: Cx, start: Start) -> None:
+        if is_tombstone(cx._delivery):
+            raise Skip("the event is a tombstone, which workflows ignore")
+        self._handler = handler
+        self._cx = cx
+        info = cx._delivery.activation
+        self._runner = _Runner(plan, info, cx, start) if info else None
+        # An event with steps has had effects, so only its run may settle it.
+        self._is_new = handler.workflow_role != "wake" and not cx._delivery.has_steps
+        self._has_begun = False
         self._failure: BaseException | None = None
 
-    async def activate(self, trigger: Trigger, cancellations: Collection[str]) -> None:
-        """Raises `StepFailed` only for a failure that the function has not handled."""
-        try:
-            await self._activate(trigger, cancellations)
-        except Unstorable as error:
-            raise Unstorable(f"{self._run} cannot continue") from error
+    async def handle(self) -> None:
+        """Hooks run around this, and may call it again or not at all."""
+        if not self._has_begun:
+            self._has_begun = True
+            try:
+                if self._is_new:
+                    self._check_payload()
+                if self._runner:
+                    await self._runner.activate()
+            except BaseException as error:
+                self._failure = error
+        if self._failure is not None:
+            raise self._failure
 
-    def before_ack(self) -> None:
-        """Raises `Fenced` if a test wants to lose this ack."""
-        cx, probe = self._cx, self._steps.probe
+    def check_hooks(self, error: Exception | None) -> None:
+        """Raises the failure to report. A run would hang if a hook could settle its events."""
+        if error is not None and not isinstance(unwrap(error), Fatal | Skip):
+            raise error
+        if isinstance(self._failure, Exception | asyncio.CancelledError):
+            raise self._failure
+        if self._has_begun and self._failure is None and error is None:
+            return
+        if self._has_begun or not self._is_new:
+            raise Unstorable(_HOOK_SETTLES) from error
+        # After an ack, the node would pass the event on to its run.
+        raise error or Skip("a hook returned without awaiting `call_next`")
+
+    def outcome(self) -> Outcome:
+        if self._runner:
+            self._runner.complete_ack()
+        else:
+            self._cx._ack.steps_unopened = self._cx._delivery.has_steps
+        return self._cx._ack
+
+    def _check_payload(self) -> None:
+        try:
+            self._handler.decode(self._cx._delivery)
+        except UnconfirmedKey as error:
+            raise Fatal(str(error)) from None
+        except Exception as error:
+            raise Fatal(f"cannot decode {self._cx.event_type}") from error
+
+
+class _Runner:
+    def __init__(self, plan: Plan, info: ActivationInfo, cx: Cx, start: Start) -> None:
+        self._start = start
+        self._cx = cx
+        self._name = f"the run {info.run!r} of the workflow {info.workflow}"
+        self._workflow = workflow = plan.workflows[info.workflow]
+        function = workflow.handler.function
+        # A decorator can hide an `async def` behind a plain function.
+        unwrapped = inspect.unwrap(function.call)
+        self._is_async = function.is_async or inspect.iscoroutinefunction(unwrapped)
+        self._replay = Replay(info)
+        self._state_type = plan.state_type
+        self._failure: BaseException | None = None
+
+    async def activate(self) -> None:
+        """Raises `StepFailed` only for a failure that the function has not handled."""
+        cx, replay = self._cx, self._replay
+        try:
+            if cx._steps:
+                raise Unstorable(
+                    "a hook runs a step around the workflow; move it into the function"
+                )
+            task = asyncio.current_task() if self._is_async else None
+            cx._steps = self._steps = steps = WorkflowSteps(cx, replay, task)
+            activation = Activation(cx, replay, steps, self._workflow, self._state_type)
+            await activation.read_records()
+            if cx._delivery.has_steps:
+                await steps.open()
+            turn = cx._ack.turn = await self._call(activation)
+        except Unstorable as error:
+            raise Unstorable(f"{self._name} cannot continue") from error
+        cx._ack.unreached_steps = steps.unreached() or None
+        self._finished_steps = steps.all_finished()
+        turn.records = replay.new_records(self._finished_steps)
+        turn.replies = replay.replies
+        turn.cancellation_raised = replay.cancellation == "raised"
+
+    def complete_ack(self) -> None:
+        """Raises `Unstorable` if it is too large, or `Fenced` if a test wants to lose it."""
+        cx, probe, turn = self._cx, self._steps.probe, self._cx._ack.turn
+        assert turn
+        n_bytes = len(_encode(cx._ack))
+        if n_bytes > _ACK_BYTES_MAX:
+            raise Unstorable(
+                f"{self._name} cannot continue: its `once` results, emitted events, requests and "
+                f"state changes since its last wait have {n_bytes} bytes, and the limit is "
+                f"{_ACK_BYTES_MAX}; return large values from steps, or commit with a `wf.sleep`"
+            )
+        # If earlier attempts have recorded steps, the node reads them all anyway.
+        if not cx._delivery.has_steps:
+            capacity = min(_COPIED_STEPS_BYTES_MAX, _ACK_BYTES_MAX - n_bytes)
+            turn.steps = _copies(self._finished_steps, capacity)
         if probe and probe.loses_ack(cx.service, cx.event_id):
             raise Fenced("the test crashes the workflow before its commit")
-        if self._run.state == "failed":
-            run, error = self._run, self._failure
-            log.error("%s reports that %s failed: %s", cx.service, run, run.error, exc_info=error)
+        if turn.ending == "failed":
+            text = "%s reports that %s failed: %s"
+            log.error(text, cx.service, self._name, turn.error, exc_info=self._failure)
 
-    async def _activate(self, trigger: Trigger, cancellations: Collection[str]) -> None:
-        cx, run, steps = self._cx, self._run, self._steps
-        if cx._steps:
-            raise Unstorable("a hook runs a step around the workflow; move it into the function")
-        cx._steps = steps
-        await self._journal.load()
-        if cx._delivery.has_steps:
-            await steps.open()
-        was_cancelled_in_queue = run.cancellation is not None and not run.has_begun
-        if was_cancelled_in_queue or is_affected(run, TERMINATE_TIMER_PREFIX, cancellations):
-            await self._journal.append(steps.terminated_records(self._store.draft.now_ms()))
-            return await self._store.finish(run, "cancelled", CANCELLED)
-        if self._workflow is None:
-            raise ServiceError(f"this version has no workflow function for {run}")
-        activation = Activation(self._store, self._replay, steps, trigger, self._plan.state_type)
-        if is_affected(run, CANCEL_TIMER_PREFIX, cancellations):
-            run.cancellation = run.cancellation or "requested"
-        ending = await self._call(self._workflow, activation)
-        cx._ack.unreached_steps = steps.unreached() or None
-        if isinstance(ending, Waiting):
-            await self._wait(ending)
-        elif isinstance(ending, Continuing):
-            await self._continue(ending)
-        else:
-            await self._append_records()
-            error = None if self._failure is None else describe(self._failure)
-            if isinstance(self._failure, StepCancelled):
-                error = f"{CANCELLED} at {self._failure.name!r}"
-            await self._store.finish(run, ending, error)
-
-    async def _call(
-        self, workflow: WorkflowPlan, activation: Activation
-    ) -> Waiting | Continuing | FinalState:
-        attempt, json = self._steps.attempt, self._journal.json_of(self._run.input)
+    async def _call(self, activation: Activation) -> Turn:
+        attempt, handler = self._steps.attempt, self._workflow.handler
         try:
-            event = workflow.handler.parse(json)
+            event = handler.parse(bytes(self._replay.info.input))
         except Exception as cause:
             raise Unstorable("its input no longer matches its type; restore the type") from cause
-        context: object = (Workflow if _is_async(workflow) else BlockingWorkflow)(activation)
+        context: object = (Workflow if self._is_async else BlockingWorkflow)(activation)
+        completed = Turn("completed")
         error: BaseException | None = None
         try:
-            result = await self._start(workflow.handler.function, (event, context, self._cx))
+            result = await self._start(handler.function, (event, context, self._cx))
             if attempt.suspension is None:
                 activation.check_ending()
                 model: type = type(event)
-                reply = _encode_reply(reply_type_of(model), result)
-                if bytes(reply) != b"null":
-                    self._run.result = reply
+                completed.value = _encode_reply(reply_type_of(model), result)
         except (Exception, Suspended, asyncio.CancelledError, BaseExceptionGroup) as raised:
             error = unwrap(raised)
         await attempt.drain()
         if attempt.is_over:
             raise error if isinstance(error, asyncio.CancelledError) else Interrupted
-        if isinstance(activation.stop, Continuing) and self._run.cancellation == "raised":
-            # A loop that catches every `StepFailed` must not outlive its cancellation.
-            self._failure = Fatal(CANCELLED)
-            return "cancelled"
         if activation.stop is not None:
             return activation.stop
         if attempt.suspension is not None:
             error = attempt.suspension
-        return "completed" if error is None else self._state_after(error, activation)
+        return completed if error is None else self._turn_after(error, activation)
 
-    def _state_after(self, error: BaseException, activation: Activation) -> FinalState:
+    def _turn_after(self, error: BaseException, activation: Activation) -> Turn:
         """Raises the error unless it ends the run."""
         if isinstance(error, Unstorable) or not isinstance(error, Fatal | Skip):
             raise error
-        cancellation = self._run.cancellation
+        cancellation = self._replay.cancellation
         is_unhandled = isinstance(error, StepFailed) and self._is_unhandled(error.name)
         if is_unhandled and cancellation != "requested":
             raise error
         if not is_unhandled and self._steps.attempt.suspension is None:
             activation.check_ending()
         self._failure = error
-        if isinstance(error, StepFailed):
-            return "cancelled" if is_unhandled or isinstance(error, StepCancelled) else "failed"
-        return "cancelled" if cancellation == "raised" else "failed"
+        if isinstance(error, StepCancelled):
+            return Turn("cancelled", error=f"{CANCELLED} at {error.name!r}")
+        # A failed compensation must not look like a clean cancellation.
+        is_cancelled = is_unhandled if isinstance(error, StepFailed) else cancellation == "raised"
+        return Turn("cancelled" if is_cancelled else "failed", error=describe(error))
 
     def _is_unhandled(self, name: str) -> bool:
         step = self._steps.finished(name)
         return name in self._replay.unhandled and not (step and step.handled)
 
-    async def _append_records(self) -> None:
-        records = self._replay.added | self._steps.new_records()
-        await self._journal.append(filter(None, records.values()))
-        if self._journal.n_bytes > JOURNAL_BYTES_MAX:
-            raise Unstorable(
-                f"its journal has {self._journal.n_bytes} bytes, and the limit is "
-                f"{JOURNAL_BYTES_MAX}; call wf.continue_as_new to start with an empty journal"
-            )
 
-    async def _wait(self, waiting: Waiting) -> None:
-        await self._append_records()
-        self._run.wait = waiting.wait
-        self._store.save(self._run)
-        if waiting.cancelled_keys:
-            await self._forward_cancellation(waiting)
-
-    async def _forward_cancellation(self, waiting: Waiting) -> None:
-        keys, wait = iter(waiting.cancelled_keys), waiting.wait
-
-        async def forward() -> None:
-            for key in keys:
-                try:
-                    request = Cancellation(key=key, parent=wait.token)
-                    await self._cx._cancel(wait.service or "", request)
-                except Refused as refused:
-                    log.warning(
-                        "%s waits for a request that it cannot cancel: %s", self._run, refused
-                    )
-
-        workers = [forward() for _ in range(_CONCURRENT_CANCELLATIONS)]
-        for error in await asyncio.gather(*workers, return_exceptions=True):
-            if error is not None:
-                raise error
-
-    async def _continue(self, continuing: Continuing) -> None:
-        run, store = self._run, self._store
-        if run.has_journal:
-            await store.add_expiry(run, "journal", 0)
-        run.generation += 1
-        run.input, run.tail, run.has_journal, run.wait = continuing.input, [], False, None
-        await Journal(store.draft, run).append()
-        store.save(run)
-        store.draft.timers[WAKE_TIMER] = 0
-
-
-def _is_async(workflow: WorkflowPlan) -> bool:
-    function = workflow.handler.function
-    # A decorator can hide an `async def` behind a plain function.
-    return function.is_async or inspect.iscoroutinefunction(inspect.unwrap(function.call))
+def _copies(steps: list[Step], capacity: int) -> list[Step]:
+    """All steps or none, because the node takes the copies for complete."""
+    # Only the node may set these fields.
+    copies = [msgspec.structs.replace(step, attempt=0, handled=False) for step in steps]
+    for copy in copies:
+        capacity -= len(_encode(copy)) + len(",")
+        if capacity < 0:
+            return []
+    return copies

@@ -23,13 +23,14 @@ from .._postgres.outbox import to_rows
 from .._row import Row
 from .._step_testing import MemoryHost, StepProbe
 from .._wire import Cancellation, Delivery, NewEvent, Outcome, StoredState, TopicOffset
+from .._workflow.memory import MemoryKey
 from ..cancellation import Cancelled, EventRef
 from ..client import Published, Scheduled, ServiceRef, name_of_service
 from ..cx import Scope
 from ..duration import Duration, due_time
-from ..errors import IdInUse, Refused, RequestFailed, ServiceError
+from ..errors import IdInUse, Refused, ServiceError
 from ..event import Event, RawEvent, Request, declaration_of, decode_reply, encode, new_id
-from ..failure import Skip, StepCancelled, StepRetry
+from ..failure import Fatal, Skip, StepCancelled, StepRetry
 from ..key import Key, text_of_key
 from ..run_handle import BlockingRunHandle, RunHandle, RunRef
 from ..service import Service
@@ -81,6 +82,7 @@ class CapturedEvents:
         self._step_probe = StepProbe(crash_after_each_step)
         self._records: list[_Record] = []
         self._rows: dict[str, dict[str, Row]] = defaultdict(dict)
+        self._runs: dict[tuple[str, str], MemoryKey] = {}
         self._client = _Client(self)
         self._async_client = _AsyncClient(self._client)
 
@@ -174,11 +176,20 @@ class CapturedEvents:
             earlier.append(event)
 
     def _reply(self, service: Service[Any], record: _Record, model: type) -> Any:
-        outcome = self._call(service, record)
-        if failure := outcome.reply_failure:
-            reason = f"it failed in {service.name}: {failure.error}"
-            raise RequestFailed(record.event.id or "", record.offset, reason)
-        return decode_reply(model, bytes(outcome.reply)) if outcome.reply else None
+        delivery, outcome = self._call(service, record)
+        reply = outcome.reply
+        if outcome.outcome == "ack" and (runs := self._runs_of(service, delivery)):
+            reply = runs.reply_to(delivery, outcome.turn)
+        return decode_reply(model, bytes(reply)) if reply else None
+
+    def _runs_of(self, service: Service[Any], delivery: Delivery) -> MemoryKey | None:
+        """The runs of the event's key, if it starts or signals a workflow."""
+        handler = service._plan.find(delivery.topic, delivery.type)
+        if handler is None or not handler.workflow_role:
+            return None
+        if not delivery.key:
+            raise Fatal(f"{delivery.type} belongs to a workflow, so the event needs a key")
+        return self._runs.setdefault((service.name, delivery.key), MemoryKey(service._plan))
 
     def _cancel(self, service: Service[Any], request: Cancellation) -> Cancelled:
         """Acts as for a publisher, who can cancel only the events of `cancellable` handlers."""
@@ -212,19 +223,21 @@ class CapturedEvents:
             return Cancelled("cancelling", n_cancelled, False, n_refused)
         return Cancelled("cancelled" if n_cancelled else "too_late", n_cancelled, False, n_refused)
 
-    def _call(self, service: Service[Any], record: _Record) -> Outcome:
+    def _call(self, service: Service[Any], record: _Record) -> tuple[Delivery, Outcome]:
         new_host = MemoryHost(f"{service.name}\n{record.event.id}", self._step_probe)
         host = record.hosts.setdefault(service.name, new_host)
         while True:
+            delivery = _delivery_of(record, has_steps=bool(host.records))
             with suppress(_Released):
-                return self._attempt(service, record, host)
+                outcome = self._attempt(service, delivery, host)
+                record.handled_by.add(service.name)
+                return delivery, outcome
 
-    def _attempt(self, service: Service[Any], record: _Record, host: MemoryHost) -> Outcome:
+    def _attempt(self, service: Service[Any], delivery: Delivery, host: MemoryHost) -> Outcome:
         database = service._plan.database
         if database and not isinstance(database, Database):
             raise ServiceError(f"{service.name} has a database outside Django; use live_node")
         using = database.using if isinstance(database, Database) else DEFAULT_DB_ALIAS
-        delivery = _delivery_of(record, has_steps=bool(host.records))
         with (
             TestCase.captureOnCommitCallbacks(using=using, execute=True),
             transaction.atomic(using) if database else nullcontext(),
@@ -238,7 +251,6 @@ class CapturedEvents:
                 db.validate_no_broken_transaction()
             for emitted in outcome.emit or ():
                 self._add(_emitted_event(emitted, delivery, service))
-        record.handled_by.add(service.name)
         return outcome
 
     async def _call_handler(
@@ -256,6 +268,8 @@ class CapturedEvents:
         if (version := plan.state_version) is not None:
             empty = Row(delivery.key, StoredState(version))
             row = self._rows[plan.name].setdefault(delivery.key, empty)
+        if runs := self._runs_of(service, delivery):
+            delivery.activation = runs.activation_for(delivery)
         token = _django.current_thread.set(_ThreadOfTest())
         try:
             [outcome] = await caller.call(handler, [delivery], scope, row, host)
@@ -263,7 +277,9 @@ class CapturedEvents:
             _django.current_thread.reset(token)
         if row and version is not None:
             row.apply(outcome, version)
-        if outcome.outcome in ("release", "checkpoint"):
+        if runs and outcome.outcome == "ack":
+            runs.commit(delivery, outcome.turn, host.records)
+        if outcome.outcome == "release":
             raise _Released
         if outcome.outcome not in ("ack", "skip"):
             raise ServiceError(f"{plan.name} reports {outcome.outcome}: {outcome.error}")
@@ -284,8 +300,8 @@ def capture_events(*, crash_after_each_step: bool = False) -> Iterator[CapturedE
                 self.assertEqual(Invoice.objects.count(), 1)
 
     `client.ask` calls the handler immediately. Reading a state through a client needs a
-    `live_node`. A workflow starts and receives signals, but its sleeps, asks and result need one
-    too.
+    `live_node`. A workflow starts and receives signals, but its sleeps, asks, queued runs and
+    result need one too.
 
     Steps are kept in memory. With `crash_after_each_step`, a handler is interrupted after each
     recorded step and called again, which exposes side effects outside steps.
