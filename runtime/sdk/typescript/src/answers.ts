@@ -143,17 +143,6 @@ export class PagedAnswers implements Answers<RequestType> {
     }
   }
 
-  /** All pages as one, including erased requests. */
-  async undecoded(): Promise<AnswersPage> {
-    let page = (this.#first ??= await this.#read(0));
-    const all = { ...page, items: [...page.items], next: null };
-    while (typeof page.next === "number") {
-      page = await this.#read(page.next);
-      all.items.push(...page.items);
-    }
-    return all;
-  }
-
   /** It does not use `pages`, because a generator costs several promises for the only page of a small ask. */
   async #readAll(): Promise<AnyAnswer[]> {
     let page = (this.#first ??= await this.#read(0));

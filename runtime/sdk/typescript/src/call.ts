@@ -1,5 +1,6 @@
 // One call of a handler, from decoding its events to their outcomes.
 
+import { utf8Length } from "#platform";
 import { PagedAnswers } from "./answers.js";
 import { checkBridgedKey } from "./bridged-key.js";
 import { asHandler, inOwnContext } from "./context.js";
@@ -23,7 +24,14 @@ import {
 } from "./errors.js";
 import { dataOf, isTombstone } from "./payload.js";
 import type { Handler, Plan } from "./plan.js";
-import type { Activity, EndedAsk, LeasedEvent, Outcome } from "./protocol.js";
+import {
+  type Activity,
+  type EndedAsk,
+  type LeasedEvent,
+  type Outcome,
+  type Turn,
+  encodeOutcome,
+} from "./protocol.js";
 import type { Handover, Row } from "./row.js";
 import type { Schema } from "./schema.js";
 import type { Loaded } from "./state.js";
@@ -46,6 +54,8 @@ const FATAL: readonly Outcome["outcome"][] = [
 const WAITING: readonly Outcome["outcome"][] = ["unavailable", "no_capacity"];
 /** The longest delay that a node accepts. The next attempt waits for the rest of a step's backoff. */
 const DELAY_MS_MAX = 86_400_000;
+/** A report may have 1.5 MiB, which includes a few fields around its outcomes. */
+const OUTCOME_BYTES_MAX = (3 << 19) - 128;
 
 export interface CallHost extends Host {
   readonly plan: Plan;
@@ -368,8 +378,7 @@ export class Call implements CallView {
   #wouldStrandRun({ event, failure }: Delivery, thrown: { error: unknown } | undefined): boolean {
     const { role } = this.handler;
     if (!role || failure) return false;
-    const isNeeded =
-      role === "timer" || role === "answers" || event.has_steps || this.#hasReachedHandler;
+    const isNeeded = role === "wake" || event.has_steps || this.#hasReachedHandler;
     const isDropped = thrown
       ? thrown.error instanceof Fatal || thrown.error instanceof Skip
       : !this.#hasReachedHandler;
@@ -384,8 +393,8 @@ export class Call implements CallView {
     first.event.is_last_attempt = attempts === 1;
   }
 
-  #ack({ event, effects, rawState, row, writes, checkpoint, usedSteps }: Delivery): Outcome {
-    if (checkpoint) return { outcome: "checkpoint", maps: checkpoint.encode()! };
+  #ack(cx: Delivery): Outcome {
+    const { event, effects, rawState, row, writes, usedSteps } = cx;
     const outcome: Outcome = { outcome: "ack", ...effects };
     if (event.has_steps && !event.given_up) {
       const unreached = usedSteps?.unreached;
@@ -402,10 +411,22 @@ export class Call implements CallView {
           : this.host.plan.state?.encodeChange(rawState, this.#stateBefore);
       if (change?.json !== undefined) outcome.state = change.json;
       this.handover = { state: change?.next, writes };
-      return outcome;
     } catch (error) {
       return failed(this.host, event, "unstorable", `cannot store the state: ${describe(error)}`);
     }
+    return outcome.turn ? this.#fitTurn(cx, outcome, outcome.turn) : outcome;
+  }
+
+  /** A node would refuse an oversized report without saying which run is at fault, or what to do. */
+  #fitTurn(cx: Delivery, ack: Outcome, turn: Turn): Outcome {
+    const nBytes = utf8Length(encodeOutcome(cx.event.token, ack, undefined));
+    if (nBytes <= OUTCOME_BYTES_MAX) return ack;
+    if (turn.steps?.length) {
+      delete turn.steps;
+      return this.#fitTurn(cx, ack, turn);
+    }
+    const error = `its once results, events, requests and state changes since the last wait have ${nBytes} bytes, and the limit is 1.5 MiB; return large values from steps, or add a short wf.sleep between them`;
+    return suspended(this.host, cx.event, cx.unstorable(error));
   }
 
   #outcomeOf(event: LeasedEvent, error: unknown, isToBlame: boolean): Outcome {

@@ -95,10 +95,6 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   /** Set once the call has changed entries. */
   writes: Writes | undefined;
   readonly effects: Effects = {};
-  /** Set if only these writes commit, after which the event is delivered again. */
-  checkpoint: Writes | undefined;
-  /** Names the workflow run that this event has activated. */
-  runName: string | undefined;
   /** The tickets that this call has made, by their texts. */
   protected deferrals: Map<string, ReplyLater> | undefined;
   #ticketServices: string[] | undefined;
@@ -190,13 +186,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   /** The failure of a read or a step that decides the outcome, whatever the handler has made of it. */
   get forcedFailure(): Suspension | undefined {
     const failure = this.#steps?.suspension ?? this.#reader?.failure;
-    if (!this.runName || failure?.outcome !== "unstorable") return failure;
-    const cause = failure.error;
-    // Many `unstorable` events would open the circuit breaker, which retries them instead of pausing their runs.
-    return {
-      outcome: "step_failed",
-      error: new Unstorable(`${this.runName}: ${describe(cause)}`, { cause }),
-    };
+    return failure?.outcome === "unstorable" ? this.unstorable(failure.error) : failure;
   }
   /** Set once the handler has used a step. */
   get usedSteps() {
@@ -212,6 +202,15 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
       step,
       step_started_ms,
     };
+  }
+
+  /** The failure for a broken rule. In a workflow, it names the run. */
+  unstorable(cause: unknown): Suspension {
+    if (!this.event.activation) return { outcome: "unstorable", error: cause };
+    const { run, workflow } = this.event.activation;
+    const text = `run ${JSON.stringify(run)} of workflow ${workflow}: ${describe(cause)}`;
+    // Many `unstorable` events would open the circuit breaker, which retries them instead of pausing their runs.
+    return { outcome: "step_failed", error: new Unstorable(text, { cause }) };
   }
 
   header(name: string): string | undefined {
@@ -389,9 +388,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   deleteState(): void {
     const effects = this.#openEffects("delete the state");
     effects.delete_state = true;
-    const kept = Object.entries(effects.timers ?? {}).filter(([name]) => isReserved(name));
-    if (kept.length > 0) effects.timers = Object.fromEntries(kept);
-    else delete effects.timers;
+    delete effects.timers;
     delete effects.expire_in_ms;
     if (this.#call.hasReturned) return;
     this.#openWrites().clearAll();

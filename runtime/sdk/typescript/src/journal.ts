@@ -21,7 +21,6 @@ const ENDINGS: Record<Outcome["outcome"], string> = {
   step_failed: "dead",
   undecodable: "dead",
   unstorable: "dead",
-  checkpoint: "void",
   release: "void",
   overdue: "void",
 };

@@ -70,7 +70,7 @@ export class MapType<Name = unknown, Value = unknown> {
   constructor(
     readonly name: string,
     private readonly kind: NameKind,
-    readonly codec: Pick<Codec<Value>, "version" | "decode" | "encode">,
+    readonly codec: Codec<Value>,
   ) {}
 
   encodeName(name: Name): string {

@@ -3,7 +3,7 @@
 import { Attempts } from "./attempts.js";
 import type { Client } from "./client.js";
 import type { Host } from "./delivery.js";
-import { RequestError, describe, isOutage } from "./errors.js";
+import { PlanError, RequestError, describe, isOutage } from "./errors.js";
 import type { EventType } from "./event.js";
 import type { Journal } from "./journal.js";
 import type { Request } from "./link.js";
@@ -35,6 +35,9 @@ const PULSE_MS = 250;
 const LAST_ANSWER_MS = 1_000;
 /** Over plain HTTP, each read of a handler takes a connection, and a node has only so many for one client. */
 const READS_MAX = 64;
+/** How a node without a workflow engine refuses a plan with workflows. */
+const NO_ENGINE =
+  /a plan with a workflow needs a handler|unknown field .(workflow|skip_if_running|keep_for_ms|keep_failed_for_ms)\b/;
 
 /** The parts that the services of one instance share. */
 export interface Shared {
@@ -249,15 +252,22 @@ export class Member implements RunHost, Subscriber {
     this.#wasUp &&= isOutage(error);
     if (this.#isOpening || this.isDraining) return;
     const isRefused = error.code !== undefined && error.retry === "never" && !error.isTransient;
-    if (isRefused && error.status !== 401 && error.status !== 403 && !this.#instance) throw error;
+    const reason = this.#explained(error);
+    if (isRefused && error.status !== 401 && error.status !== 403 && !this.#instance) throw reason;
     const kind = error.code ?? String(error.status);
     if (kind !== this.#lastError) {
       this.logger.warn(
-        { service: this.service, error: describe(error) },
+        { service: this.service, error: describe(reason) },
         "cannot get events; trying again",
       );
     }
     this.#lastError = kind;
+  }
+
+  #explained(cause: RequestError): Error {
+    if (!NO_ENGINE.test(cause.message)) return cause;
+    const text = "the node is too old to run this library's workflows; upgrade the nodes first";
+    return new PlanError(`service ${this.service}: ${text}`, { cause });
   }
 
   /** Joins once the service can take events, or can show operators why a resource does not open. */

@@ -12,20 +12,21 @@ import {
   type LeasedEvent,
   TIMER_TYPE,
   type TimerData,
-  WORKFLOW_ASK_TYPE,
-  WORKFLOW_TIMER_TYPE,
   isReserved,
 } from "./protocol.js";
 import type { StateCodec } from "./state.js";
 import { millis, optionalMillis } from "./time.js";
-import { type WorkflowRole, handleForWorkflow } from "./workflow/handlers.js";
-import type { Definition } from "./workflow/types.js";
+import { handleForWorkflow } from "./workflow/activation.js";
+import type { Definition, WorkflowOptions } from "./workflow/types.js";
 
 const WORKERS_DEFAULT = 8;
 const WORKERS_MAX = 1_024;
 const BATCH_SIZE_DEFAULT = 64;
 export const LEASE_EVENTS_MAX = 256;
 export const ANY_TIMER = "*";
+
+/** The part that an event plays in workflows. A run's timers and answers `wake` it. */
+type WorkflowRole = "start" | "signal" | "wake";
 
 /** A handler without its types, which `Service` has checked. */
 export interface Handler {
@@ -79,7 +80,7 @@ export class Plan {
   readonly #schedules = new Map<string, Handler>();
   /** By the name of their start type. */
   readonly #workflows = new Map<string, Definition>();
-  #workflowTimers: Handler | undefined;
+  #wakeHandler: Handler | undefined;
   #hasStarted = false;
 
   constructor(
@@ -176,13 +177,13 @@ export class Plan {
   }
 
   /** Chooses as the node does: the first handler of the type whose topic matches, or else the first catch-all. */
-  handlerOf({ topic, type, data }: LeasedEvent): Handler | undefined {
+  handlerOf({ topic, type, data, activation }: LeasedEvent): Handler | undefined {
     // Any publisher can give an event the type of timers or answers, but none can publish to their topic.
     if (topic.startsWith("tidings.timers.")) {
-      if (type === WORKFLOW_TIMER_TYPE) return this.#workflowTimers;
       // An early signal that has expired is redriven in this topic.
       if (!isReserved(type))
         return [...(this.#typed.get(type)?.values() ?? [])].find(({ role }) => role === "signal");
+      if (activation) return this.#wakeHandler;
       return type.startsWith(ANSWERS_PREFIX)
         ? this.answersTo(type.slice(ANSWERS_PREFIX.length))
         : this.timer((data as TimerData).name);
@@ -193,7 +194,7 @@ export class Plan {
 
   /** The `plan` of a lease request. No handler can be added afterwards. */
   seal() {
-    if (this.#workflows.size > 0 && !this.#workflowTimers) this.#addWorkflowHandlers();
+    if (this.#workflows.size > 0 && !this.#wakeHandler) this.#addWorkflowHandlers();
     if (this.#typed.size + this.#catchAlls.size + this.#schedules.size === 0)
       throw this.#error("it has no event handler");
     this.#hasStarted = true;
@@ -208,7 +209,10 @@ export class Plan {
     } = this.options;
     const handlers: HandlerRules[] = [
       ...[...this.#typed].flatMap(([type, topics]) =>
-        [...topics].map(([topic, handler]) => ({ topic, type, ...this.#rulesOf(handler) })),
+        [...topics]
+          // The node adds the handlers for signals.
+          .filter(([, { role }]) => role !== "signal")
+          .map(([topic, handler]) => ({ topic, type, ...this.#rulesOf(handler) })),
       ),
       ...[...this.#catchAlls].map(([topic, handler]) => ({ topic, ...this.#rulesOf(handler) })),
       ...[...this.#schedules.values()].map((handler) => ({
@@ -216,9 +220,6 @@ export class Plan {
         ...this.#rulesOf(handler),
       })),
       ...this.#timerRules(),
-      ...(this.#workflowTimers
-        ? [{ type: WORKFLOW_TIMER_TYPE, ...this.#rulesOf(this.#workflowTimers) }]
-        : []),
       ...[...this.#answers].map(([type, handler]) => ({
         type: ANSWERS_PREFIX + type,
         ...this.#rulesOf(handler),
@@ -244,11 +245,14 @@ export class Plan {
       throw this.#error(
         "a service with batch handlers has no keyed state for workflow runs; move the workflow to its own service",
       );
-    const shared = this.#sharedWorkflowPolicy();
+    const all = Array.from(this.#workflows.values(), ({ options }) => options);
+    // Signals, timers and answers can wake any of the workflows. The node ensures that those share one `retry`.
+    const timeout = Math.max(...all.map((options) => this.#timeoutMs(options)));
+    const shared: Policy = { ...all[0], timeout, cancellable: false };
     const handlerFor = (role: WorkflowRole, policy: Policy): NewHandler => ({
       role,
       policy: { ...policy, onMaxAttempts: "pause_key" },
-      handle: (_, cx) => handleForWorkflow(role, this.#workflows, cx),
+      handle: (_, cx) => handleForWorkflow(this.#workflows, cx),
     });
     const add = (type: EventType, role: WorkflowRole, policy: Policy) => {
       const other = firstMatch(this.#typed.get(type.type), type.topic);
@@ -265,33 +269,7 @@ export class Plan {
       });
       for (const signal of options.receives ?? []) add(signal, "signal", shared);
     }
-    this.#answers.set(
-      WORKFLOW_ASK_TYPE,
-      this.#withTimeout({ ...handlerFor("answers", shared), requests: new Map() }),
-    );
-    this.#workflowTimers = this.#withTimeout(handlerFor("timer", shared));
-  }
-
-  /** Signals, timers and answers can wake any of the workflows, so their policy must suit all. */
-  #sharedWorkflowPolicy(): Policy {
-    const all = Array.from(this.#workflows.values(), ({ options }) => options);
-    const retries = all.map(({ retry }) =>
-      JSON.stringify(retryJson({ ...this.options.retry, ...retry })),
-    );
-    if (new Set(retries).size > 1)
-      throw this.#error(
-        "all its workflows need the same retry; set it on the service, give steps their own policies, or use separate services",
-      );
-    const policy: Policy = {
-      ...all[0],
-      timeout: Math.max(...all.map((it) => this.#timeoutMs(it))),
-      cancellable: false,
-    };
-    const priorities = new Set(
-      all.map(({ priority }) => priority ?? this.options.priority ?? "normal"),
-    );
-    if (priorities.size > 1) policy.priority = priorities.has("high") ? "high" : "normal";
-    return policy;
+    this.#wakeHandler = this.#withTimeout(handlerFor("wake", shared));
   }
 
   /** For the node, all timers are one event type. */
@@ -325,9 +303,7 @@ export class Plan {
       batch: isBatch,
       priority,
       cancellable: cancellable || undefined,
-      workflow: workflow && {
-        receives: (workflow.options.receives ?? []).map(({ topic, type }) => ({ topic, type })),
-      },
+      workflow: workflow && workflowJson(workflow.options),
     };
   }
 
@@ -383,6 +359,15 @@ function firstMatch(
 function retryJson({ first, last, attempts }: Retry) {
   const first_ms = optionalMillis(first) ?? Math.min(100, optionalMillis(last) ?? Infinity);
   return { first_ms, last_ms: optionalMillis(last) ?? Math.max(first_ms, 30_000), attempts };
+}
+
+function workflowJson({ receives = [], ifRunning, keepFor, keepFailedFor }: WorkflowOptions) {
+  return {
+    receives: receives.map(({ topic, type }) => ({ topic, type })),
+    skip_if_running: ifRunning === "skip" || undefined,
+    keep_for_ms: optionalMillis(keepFor),
+    keep_failed_for_ms: optionalMillis(keepFailedFor),
+  };
 }
 
 function limitJson({ concurrency, perSecond, perMinute, perHour }: Limit) {

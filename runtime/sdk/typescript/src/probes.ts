@@ -15,7 +15,7 @@ const BLOCKED_MS = 5_000;
 /** Added to the longest handler timeout. */
 const HUNG_MS = 60_000;
 /** A retry with its own delay is no failure either. */
-const WAITS = new Set(["release", "checkpoint", "overdue", "no_capacity", "step_retry"]);
+const WAITS = new Set(["release", "overdue", "no_capacity", "step_retry"]);
 
 export interface ProbeOptions {
   /**

@@ -1,6 +1,6 @@
 // The library's view of the generated wire types: it names them, and narrows them to what it sends and expects.
 
-import { type Json, stringify } from "./json.js";
+import { stringify } from "./json.js";
 import type * as Wire from "./wire.js";
 
 export type {
@@ -12,7 +12,6 @@ export type {
   CancelNotice as Notice,
   NodeFrameHead as FrameHead,
   Progress,
-  ReplyFailure,
   ReportResult as ReportResponse,
   RunResult as RunResponse,
   RunningEvent,
@@ -25,6 +24,16 @@ export type {
   AnswerPage as AnswersPage,
   Answer as AnswerItem,
   HandlerRequest as HandlerRules,
+  Activation,
+  ActivationPage,
+  OpenWait,
+  OperationKind as Operation,
+  JournalRecord as RunRecord,
+  RecordInput as NewRecord,
+  Signal as RunSignal,
+  SignalReplyRequest as SignalReply,
+  Turn,
+  WaitInput as NewWait,
 } from "./wire.js";
 
 /** A type in which some optional fields are always present. */
@@ -35,13 +44,10 @@ type With<T, Field extends keyof T> = Omit<T, Field> & {
 export const TIMER_TYPE = "tidings.timer.v1";
 /** With the type of the first request of an ask, it is the type of the event with the answers. */
 export const ANSWERS_PREFIX = "tidings.answers.";
-export const WORKFLOW_TIMER_TYPE = "tidings.workflow.timer.v1";
-/** The request type under which all asks of workflows are answered. */
-export const WORKFLOW_ASK_TYPE = "tidings.workflow.v1";
 /** The most entries or keys in one page. */
 export const PAGE_ITEMS_MAX = 1_000;
 
-/** Whether a map or a timer belongs to workflows. Handlers cannot name it, and deleting a state keeps it. */
+/** Whether a name belongs to the node, so that handlers cannot use it for a map or a timer. */
 export function isReserved(name: string): boolean {
   return name.startsWith("tidings.");
 }
@@ -82,8 +88,6 @@ export type Activity = Omit<Wire.RunningEvent, "token" | "for_ms">;
 export type NewAsk = With<Wire.AskRequest, "type" | "n_emitted_before" | "requests">;
 export type MapChange = With<Wire.MapChangeRequest, "clear" | "version" | "set" | "remove">;
 export type ReplyLater = With<Wire.ReplyLaterRequest, "services">;
-export type ReplyBody =
-  { reply: Json; failure?: never } | { reply?: never; failure: Wire.ReplyFailure };
 
 /** Each kind of publish reads only the fields that its response has. */
 export type PublishResponse = With<
@@ -92,7 +96,11 @@ export type PublishResponse = With<
 >;
 
 /** An outcome before it is encoded. `null` cancels a timer or the expiry. */
-export interface Outcome extends Omit<Wire.Outcome, "token" | "timers" | "expire_in_ms" | "asks"> {
+export interface Outcome extends Omit<
+  Wire.Outcome,
+  "token" | "outcome" | "timers" | "expire_in_ms" | "asks"
+> {
+  outcome: Exclude<Wire.OutcomeKind, "checkpoint">;
   timers?: Record<string, number | null>;
   expire_in_ms?: number | null;
   asks?: NewAsk[];

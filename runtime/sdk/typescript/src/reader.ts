@@ -33,21 +33,16 @@ export class CallReader {
     return this.host.service;
   }
 
-  /** Like {@link read}, but leaves a failure to the caller. */
-  send<T>(request: Request): Promise<T> {
+  async read<T>(request: Request): Promise<T> {
     const { signal, timeoutMs, isOverdue } = this.call;
     // A handler that has outlasted its timeout may need this read to record its finished work.
     const sent = isOverdue ? request : { ...request, signal };
-    return this.host.read<T>(sent, Math.max(timeoutMs / 2, READ_MS_MIN));
-  }
-
-  async read<T>(request: Request): Promise<T> {
     try {
-      return await this.send<T>(request);
+      return await this.host.read<T>(sent, Math.max(timeoutMs / 2, READ_MS_MIN));
     } catch (cause) {
       // A handler with steps might compensate for an error that its retry does not see.
       const steps = this.cx?.usedSteps;
-      if (steps && this.call.signal.aborted) return steps.abandonCaller();
+      if (steps && signal.aborted) return steps.abandonCaller();
       if (!(cause instanceof RequestError)) throw cause;
       // An ask that is gone does not come back, so its key must not wait for it.
       const outcome = cause.code === ASK_GONE ? "unstorable" : "unavailable";

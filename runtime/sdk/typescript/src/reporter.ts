@@ -149,8 +149,9 @@ export class Reporter {
       for (const queue of queues) {
         for (const { event, outcome } of queue.items.slice(0, queue.nSent)) {
           if (queue.isVoid(event)) continue;
-          const { emit = [], asks = [] } = outcome;
-          registry.check([...emit, ...asks.flatMap(({ requests }) => requests)]);
+          const { emit = [], asks = [], turn } = outcome;
+          const asked = turn?.wait?.requests ?? asks.flatMap(({ requests }) => requests);
+          registry.check([...emit, ...asked]);
         }
       }
       return undefined;

@@ -1,6 +1,5 @@
 // One key within a run: what the node has delivered, and what the earlier events of the run have made of it.
 
-import type { Json } from "./json.js";
 import type { Outcome, StoredState } from "./protocol.js";
 import type { Loaded, StateCodec } from "./state.js";
 import { Writes } from "./writes.js";
@@ -26,15 +25,6 @@ export class Row {
 
   get revision(): string | undefined {
     return this.delivered?.revision;
-  }
-
-  /** The open workflow run that came with the delivery, unless an earlier event may have changed it. */
-  get openRun(): Json | undefined {
-    return this.writes ? undefined : this.delivered?.open_run;
-  }
-
-  get cancellations(): readonly string[] | undefined {
-    return this.delivered?.cancellations;
   }
 
   /** The number of entries that a map had at the delivery. */

@@ -272,7 +272,8 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
    * own result counts: if it catches the handler's error, the event is acknowledged. The first hook is outermost.
    *
    * If a step suspends the attempt, `next()` rejects so that the hook can clean up, and the hook's result is ignored.
-   * For workflows, it wraps each start, signal, timer and answer event, and catching their errors changes nothing.
+   * For workflows, it wraps each event that wakes a run, and each start or signal that the node keeps for later.
+   * Catching their errors changes nothing.
    */
   around(
     hook: (cx: WithDb<HookCx<Resources>, Db>, next: () => Promise<void>) => PromiseLike<unknown>,

@@ -6,6 +6,23 @@ export type paths = Record<string, never>;
 export type webhooks = Record<string, never>;
 export interface components {
     schemas: {
+        Activation: {
+            cancelling?: boolean | undefined;
+            input: Json;
+            key_prefix: string;
+            next_records?: string | undefined;
+            next_signals?: string | undefined;
+            records: components["schemas"]["JournalRecord"][];
+            run: string;
+            signals: components["schemas"]["Signal"][];
+            wait?: components["schemas"]["OpenWait"] | undefined;
+            workflow: string;
+        };
+        ActivationPage: {
+            next?: string | undefined;
+            records: components["schemas"]["JournalRecord"][];
+            signals: components["schemas"]["Signal"][];
+        };
         Answer: {
             data?: Json | undefined;
             data_base64?: string | undefined;
@@ -189,7 +206,22 @@ export interface components {
             zone?: string | undefined;
         };
         HandlerWorkflowRequest: {
+            keep_failed_for_ms?: number | undefined;
+            keep_for_ms?: number | undefined;
             receives?: components["schemas"]["SignalTypeRequest"][] | undefined;
+            skip_if_running?: boolean | undefined;
+        };
+        JournalRecord: {
+            answers?: components["schemas"]["RecordedAnswer"][] | undefined;
+            error?: string | undefined;
+            input_hash?: string | undefined;
+            kind: components["schemas"]["OperationKind"];
+            name: string;
+            outcome_unknown?: boolean | undefined;
+            state: components["schemas"]["OperationState"];
+            ticket?: string | undefined;
+            type?: string | undefined;
+            value?: Json | undefined;
         };
         KeyState: {
             asks?: components["schemas"]["Ask"][] | undefined;
@@ -217,6 +249,7 @@ export interface components {
             service: string;
         };
         LeasedEvent: {
+            activation?: components["schemas"]["Activation"] | undefined;
             answers?: components["schemas"]["AnswerPage"] | undefined;
             asked_ms?: number | undefined;
             attempt: number;
@@ -298,6 +331,18 @@ export interface components {
             now_ms: number;
             steps: components["schemas"]["Step"][];
         };
+        OpenWait: {
+            kind: components["schemas"]["OperationKind"];
+            name: string;
+            timed_out?: boolean | undefined;
+            until_ms?: number | undefined;
+        };
+        /** @enum {string} */
+        OperationKind: "step" | "once" | "sleep" | "receive" | "ask";
+        /** @enum {string} */
+        OperationKindInput: "step" | "once" | "sleep" | "receive" | "ask";
+        /** @enum {string} */
+        OperationState: "succeeded" | "failed" | "timed_out" | "cancelled" | "running" | "retrying" | "waiting" | "woken";
         Outcome: {
             asks?: components["schemas"]["AskRequest"][] | undefined;
             cancel_expiry?: boolean | undefined;
@@ -326,6 +371,7 @@ export interface components {
             } | undefined;
             token: string;
             trace?: string | undefined;
+            turn?: components["schemas"]["Turn"] | undefined;
             unreached_steps?: string[] | undefined;
         };
         /** @enum {string} */
@@ -362,6 +408,19 @@ export interface components {
             reply?: Json | undefined;
             topic: string;
             warnings?: string[] | undefined;
+        };
+        RecordedAnswer: {
+            error?: string | undefined;
+            outcome: components["schemas"]["AnswerOutcome"];
+            reply?: Json | undefined;
+        };
+        RecordInput: {
+            cancelled?: boolean | undefined;
+            kind: components["schemas"]["OperationKindInput"];
+            name: string;
+            signal?: string | undefined;
+            timed_out?: boolean | undefined;
+            value?: Json | undefined;
         };
         RefusedAck: {
             detail: string;
@@ -403,6 +462,17 @@ export interface components {
         };
         /** @enum {string} */
         RunStatus: "queued" | "running" | "waiting" | "retrying" | "paused" | "cancelling" | "completed" | "failed" | "cancelled";
+        Signal: {
+            data: Json;
+            place: string;
+            sent_ms: number;
+            ticket?: string | undefined;
+            type: string;
+        };
+        SignalReplyRequest: {
+            reply?: Json | undefined;
+            ticket: string;
+        };
         SignalTypeRequest: {
             topic: string;
             type: string;
@@ -472,6 +542,30 @@ export interface components {
         };
         /** @enum {string} */
         TimerState: "overdue" | "dead";
+        Turn: {
+            cancellation_raised?: boolean | undefined;
+            ending: components["schemas"]["TurnEnding"];
+            error?: string | undefined;
+            records?: components["schemas"]["RecordInput"][] | undefined;
+            replies?: components["schemas"]["SignalReplyRequest"][] | undefined;
+            steps?: components["schemas"]["StepInput"][] | undefined;
+            value?: Json | undefined;
+            wait?: components["schemas"]["WaitInput"] | undefined;
+        };
+        /** @enum {string} */
+        TurnEnding: "waiting" | "completed" | "failed" | "cancelled" | "continued";
+        WaitInput: {
+            cancel_requests?: boolean | undefined;
+            keys?: string[] | undefined;
+            kind: components["schemas"]["OperationKindInput"];
+            name: string;
+            ready?: boolean | undefined;
+            requests?: components["schemas"]["AskedEvent"][] | undefined;
+            service?: string | undefined;
+            timeout_ms?: number | undefined;
+            types?: string[] | undefined;
+            until_ms?: number | undefined;
+        };
     };
     responses: never;
     parameters: never;
@@ -479,6 +573,8 @@ export interface components {
     headers: never;
     pathItems: never;
 }
+export type Activation = components['schemas']['Activation'];
+export type ActivationPage = components['schemas']['ActivationPage'];
 export type Answer = components['schemas']['Answer'];
 export type AnswerOutcome = components['schemas']['AnswerOutcome'];
 export type AnswerPage = components['schemas']['AnswerPage'];
@@ -506,6 +602,7 @@ export type HandlerPriority = components['schemas']['HandlerPriority'];
 export type HandlerRequest = components['schemas']['HandlerRequest'];
 export type HandlerScheduleRequest = components['schemas']['HandlerScheduleRequest'];
 export type HandlerWorkflowRequest = components['schemas']['HandlerWorkflowRequest'];
+export type JournalRecord = components['schemas']['JournalRecord'];
 export type KeyState = components['schemas']['KeyState'];
 export type KeyStatePage = components['schemas']['KeyStatePage'];
 export type LastResort = components['schemas']['LastResort'];
@@ -518,11 +615,17 @@ export type MapChangeRequest = components['schemas']['MapChangeRequest'];
 export type NodeFrameHead = components['schemas']['NodeFrameHead'];
 export type NoticeKind = components['schemas']['NoticeKind'];
 export type OpenSteps = components['schemas']['OpenSteps'];
+export type OpenWait = components['schemas']['OpenWait'];
+export type OperationKind = components['schemas']['OperationKind'];
+export type OperationKindInput = components['schemas']['OperationKindInput'];
+export type OperationState = components['schemas']['OperationState'];
 export type Outcome = components['schemas']['Outcome'];
 export type OutcomeKind = components['schemas']['OutcomeKind'];
 export type PlanRequest = components['schemas']['PlanRequest'];
 export type Progress = components['schemas']['Progress'];
 export type Published = components['schemas']['Published'];
+export type RecordedAnswer = components['schemas']['RecordedAnswer'];
+export type RecordInput = components['schemas']['RecordInput'];
 export type RefusedAck = components['schemas']['RefusedAck'];
 export type ReplyFailure = components['schemas']['ReplyFailure'];
 export type ReplyLaterRequest = components['schemas']['ReplyLaterRequest'];
@@ -532,6 +635,8 @@ export type RetryPolicyRequest = components['schemas']['RetryPolicyRequest'];
 export type RunningEvent = components['schemas']['RunningEvent'];
 export type RunResult = components['schemas']['RunResult'];
 export type RunStatus = components['schemas']['RunStatus'];
+export type Signal = components['schemas']['Signal'];
+export type SignalReplyRequest = components['schemas']['SignalReplyRequest'];
 export type SignalTypeRequest = components['schemas']['SignalTypeRequest'];
 export type StartPosition = components['schemas']['StartPosition'];
 export type StateMap = components['schemas']['StateMap'];
@@ -543,5 +648,8 @@ export type TenantLimitRequest = components['schemas']['TenantLimitRequest'];
 export type TicketReplyRequest = components['schemas']['TicketReplyRequest'];
 export type Timer = components['schemas']['Timer'];
 export type TimerState = components['schemas']['TimerState'];
+export type Turn = components['schemas']['Turn'];
+export type TurnEnding = components['schemas']['TurnEnding'];
+export type WaitInput = components['schemas']['WaitInput'];
 export type $defs = Record<string, never>;
 export type operations = Record<string, never>;

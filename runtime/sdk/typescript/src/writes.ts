@@ -1,7 +1,7 @@
 // The changes of the entries of one key, by one call or by consecutive calls.
 
 import type { Json } from "./json.js";
-import { type MapChange, type StoredEntry, isReserved } from "./protocol.js";
+import type { MapChange, StoredEntry } from "./protocol.js";
 
 /** The new entry of each name. `undefined` removes the entry. */
 export type Layer = Map<string, StoredEntry | undefined>;
@@ -13,7 +13,7 @@ interface MapWrites {
 }
 
 export class Writes {
-  /** Whether all maps are emptied first, except those of workflows. */
+  /** Whether all maps are emptied first. */
   #clearsAll = false;
   readonly #maps = new Map<string, MapWrites>();
   #versions: Map<string, number> | undefined;
@@ -36,7 +36,7 @@ export class Writes {
 
   clearAll(): void {
     this.#clearsAll = true;
-    for (const map of this.#maps.keys()) if (!isReserved(map)) this.#maps.delete(map);
+    this.#maps.clear();
   }
 
   layerOf(map: string): Layer | undefined {
@@ -45,7 +45,7 @@ export class Writes {
 
   /** Whether the earlier entries of this map no longer count. */
   hides(map: string): boolean {
-    return (this.#clearsAll && !isReserved(map)) || this.#maps.get(map)?.clears === true;
+    return this.#clearsAll || this.#maps.get(map)?.clears === true;
   }
 
   /** Adds the changes of a later call. */

@@ -14,16 +14,16 @@ import * as state from "../dist/state.js";
 import * as stepRecords from "../dist/step-records.js";
 import * as stepValues from "../dist/step-values.js";
 import * as steps from "../dist/steps.js";
-import * as format from "../dist/workflow/format.js";
+import { runToken } from "../dist/workflow/handle.js";
 
 const vectors = JSON.parse(readFileSync(new URL("../../vectors.json", import.meta.url), "utf8"));
 
-test("hashes and keys match the shared vectors", () => {
+test("hashes and keys match the shared vectors", async () => {
   for (const { json, hash } of vectors.input_hashes)
     assert.equal(stepValues.hashInput(parse(json)), hash, json);
   for (const { prefix, name, key } of vectors.step_keys)
     assert.equal(stepValues.idempotencyKey(prefix, name), key);
-  for (const { id, token } of vectors.run_tokens) assert.equal(format.token(id), token);
+  for (const { id, token } of vectors.run_tokens) assert.equal(await runToken(id), token);
   for (const { fields, key } of vectors.composite_keys) {
     assert.equal(joinKey(fields), key);
     assert.deepEqual(splitKey(key), fields);
@@ -46,6 +46,4 @@ test("limits match the shared vectors", () => {
     STEP_RESULT_BYTES_MAX: stepValues.RESULT_BYTES_MAX,
     EVENT_STEPS_MAX: stepRecords.STEPS_MAX,
   });
-  for (const [name, value] of Object.entries(vectors.workflow_format))
-    assert.equal(Reflect.get(format, name), value, name);
 });

@@ -6,6 +6,7 @@ import { once } from "node:events";
 import { after, before, suite, test } from "node:test";
 import {
   AskFailed,
+  type Duration,
   Fatal,
   type RunHandle,
   Skip,
@@ -19,6 +20,7 @@ import {
 } from "tidings";
 import { type TestNode, testNode } from "tidings/testing";
 import { z } from "zod";
+import { ScriptedNode, problem } from "./scripted-node.mts";
 import { COUNT, Noted, recordingLogger, until } from "./support.mts";
 
 const Text = z.object({ key: z.string(), text: z.string().default("") });
@@ -252,6 +254,85 @@ suite("replay", () => {
     await assert.rejects(run.status(), { name: "RunError", status: "unknown" });
   });
 
+  test("large integers and other exact values survive every kind of record", async () => {
+    const exact = [
+      2n ** 64n + 1n,
+      -(2n ** 53n),
+      0.1,
+      1e21,
+      "\u2028é😀",
+      null,
+      { ["__proto__"]: 1 },
+    ];
+    const data = z.object({ key: z.string(), value: z.unknown(), isLast: z.boolean().optional() });
+    const fields = { topic: "exact", key: "key", data, reply: z.unknown() } as const;
+    const [Begin, Tell] = [
+      event({ ...fields, type: "begin.v1" }),
+      event({ ...fields, type: "tell.v1" }),
+    ];
+    const Echo = event({ ...fields, type: "echo.v1" });
+    const echo = service("echo").on(Echo, ({ value }) => value);
+    const keeper = service("keeper").workflow(Begin, { receives: [Tell] }, async (start, wf) => {
+      if (!start.isLast) return wf.continueAsNew({ ...start, isLast: true });
+      const step = await wf.step("step", () => start.value, { result: z.unknown() });
+      const value = await wf.once("once", () => step, { result: z.unknown() });
+      const reply = await wf.ask("ask", echo, Echo, { key: "a", value });
+      const signal = await wf.receive("signal", Tell);
+      await wf.reply(signal, signal.data.value);
+      await wf.sleep("replay", 0);
+      return [start.value, step, value, reply, signal.data.value];
+    });
+    const instances = [await node.start(echo), await node.start(keeper)];
+    const run = await node.startWorkflow(keeper, Begin, { key: "a", value: exact });
+    assert.deepEqual(await node.ask(keeper, Tell, { key: "a", value: exact }), exact);
+    assert.deepEqual(await run.result(), Array(5).fill(exact));
+    await Promise.all(instances.map((instance) => instance.stop()));
+  });
+
+  test("the answers of one ask may have many MiB", async () => {
+    const bulky = service("bulky").on(Query.in("bulky"), () => "x".repeat(60_000));
+    const instance = await node.start(bulky);
+    const requests = Array.from({ length: 50 }, (_, n) => ({ key: `${n}` }));
+    const run = await start(async (wf) => {
+      const replies = await wf.askAll("all", bulky, Query.in("bulky"), requests);
+      await wf.sleep("replay", 0);
+      return replies.join("").length;
+    });
+    assert.equal(await run.result(), 3_000_000);
+    await instance.stop();
+  });
+
+  test("an ask without requests replays before the open wait", async () => {
+    const run = await start(async (wf) => [
+      await wf.askAll("none", flows, Start, []),
+      await nap(wf, "x"),
+    ]);
+    await node.advance("1h");
+    assert.deepEqual(await run.result(), [[], "x"]);
+  });
+
+  test("keepFor and keepFailedFor decide when finished runs expire", async () => {
+    const Kept = Start.in("kept");
+    const kept = service("kept").workflow(
+      Kept,
+      { keepFor: "10m", keepFailedFor: "1h" },
+      async ({ key }) => (key === "bad" ? refuse() : 1),
+    );
+    const instance = await node.start(kept);
+    const runs = [
+      await node.startWorkflow(kept, Kept, { key: "good" }),
+      await node.startWorkflow(kept, Kept, { key: "bad" }),
+    ];
+    const statusesAfter = async (duration: Duration) => {
+      await node.advance(duration);
+      return Promise.all(runs.map((run) => run.status().catch((error) => error.status)));
+    };
+    assert.deepEqual(await statusesAfter("5m"), ["completed", "failed"]);
+    assert.deepEqual(await statusesAfter("6m"), ["unknown", "failed"]);
+    assert.deepEqual(await statusesAfter("50m"), ["unknown", "unknown"]);
+    await instance.stop();
+  });
+
   test("continueAsNew keeps the caller and the signals, and drops the journal", async () => {
     const keys = new Set<string>();
     const key = keyFor(async (wf, text) => {
@@ -383,6 +464,19 @@ suite("starts and signals", () => {
     assert.deepEqual([await node.ask(flows, Start, { key }), nCalls], [texts, 2]);
   });
 
+  test("a receive reads further pages of signals, and leaves the others in order", async () => {
+    const run = await start(async (wf) => {
+      await nap(wf, "");
+      const last = await wf.receive("last", Ping, { where: ({ text }) => text.startsWith("7") });
+      const received = [last, await wf.receive("a", Ping), await wf.receive("b", Ping)];
+      return received.map(({ data }) => data.text[0]);
+    });
+    for (let n = 0; n < 8; n++)
+      await run.signal(Ping, { key: run.key, text: `${n}`.repeat(200_000) });
+    await node.advance("1h");
+    assert.deepEqual(await run.result(), ["7", "0", "1"]);
+  });
+
   test("a finished run's signals never reach the next run", async () => {
     const first = await start(nextPing);
     const { key } = first;
@@ -437,12 +531,12 @@ suite("starts and signals", () => {
       ),
     );
     await node.publish(picky, { key, text: "bad" });
-    assert.match(await deadLettersOf(key), new RegExp(`${run.id}.*the limit is 245760`));
+    assert.match(await deadLettersOf(key), new RegExp(`${run.id}.*may have 245760`));
     assert.match(await deadLettersOf(key), /data: Invalid/);
     await instance.stop();
     if (!process.env["QUICK_TESTS"]) {
       await node.publishAll(Ping, Array(1_001).fill({ key }));
-      assert.match(await deadLettersOf(key), new RegExp(`${run.id}.*buffer is full`));
+      assert.match(await deadLettersOf(key), new RegExp(`buffer of run "${run.id}.*is full`));
     }
     await node.advance("1h");
     assert.equal(await run.result(), "done");
@@ -475,6 +569,13 @@ suite("failures", () => {
       await run.cancel();
       await assert.rejects(run.result(), { status: "cancelled" });
     }
+  });
+
+  test("so can a run whose new step fails before its open wait", async () => {
+    const run = await start(nap);
+    codes.set(run.key, (wf) => wf.step("added", refuse).then(() => nap(wf, "")));
+    await run.cancel();
+    await assert.rejects(run.result(), { status: "cancelled" });
   });
 
   test("concurrent failures replay in the same order during a compensation that waits", async () => {
@@ -638,7 +739,7 @@ suite("cancellation", () => {
     await first.stop();
     const second = await version(New);
     await run.signal(Go, { key: "a" });
-    await until(() => logger.text.includes("deploy that workflow again"));
+    await until(async () => (await run.status()) === "retrying");
     await run.cancel({ force: true });
     await assert.rejects(run.result(), { status: "cancelled" });
     await second.stop();
@@ -703,6 +804,12 @@ suite("a broken rule pauses the run, names it, and commits nothing", () => {
     "an undeclared signal": [(wf) => wf.receive("a", Forget as never), /cannot receive forget.v1/],
     "a deadlock": [(wf) => wf.ask("a", flows, Start, { key: wf.key }), /deadlock/],
     "a large result": [async () => "x".repeat(70_000), /limit is 65536/],
+    "a turn that exceeds a report": [
+      async (wf) => {
+        for (const name of "ab") await wf.once(name, () => "x".repeat(800_000));
+      },
+      /the limit is 1.5 MiB/,
+    ],
     "another key": [(wf) => wf.continueAsNew({ key: "other" }), /cannot change the key/],
     "a full journal": [
       async (wf) => {
@@ -786,21 +893,38 @@ test("unsupported definitions are rejected at startup", async () => {
   assert.throws(() => base().workflow(Noted, code), /has no key/);
   assert.throws(() => base().on(Ping, code).plan.seal(), /cannot have another handler/);
   assert.throws(() => base().workflow(Ping, code).plan.seal(), /cannot have another handler/);
-  assert.throws(
-    () =>
-      base()
-        .workflow(Single, { retry: { attempts: 3 } }, code)
-        .plan.seal(),
-    /same retry/,
+  await assert.rejects(
+    node.start(base().workflow(Single, { retry: { attempts: 3 } }, code)),
+    /one retry policy/,
   );
+  for (const options of [{ keepFor: "9m" }, { keepFailedFor: "366d" }] as const)
+    await assert.rejects(node.start(service("s").workflow(Start, options, code)), /keep_\w+_ms/);
   assert.throws(() => map("tidings.run", { value: z.int() }), /reserved/);
   assert.throws(() => service("s", COUNT).onTimer("tidings.wake", code), /reserved/);
   await assert.rejects(node.startWorkflow(flows, Noted, ""), /needs a key/);
-  const { handlers } = base()
-    .workflow(Single, { receives: [Ping], priority: "high" }, code)
+});
+
+test("the plan lists only the start of a workflow", () => {
+  const { handlers } = service("s")
+    .workflow(Start, { receives: [Ping] }, async () => 1)
     .plan.seal();
   assert.deepEqual(
-    handlers.map((it) => Reflect.get(it, "priority")),
-    [undefined, "high", "high", "high", "high"],
+    handlers.map(({ type }) => type),
+    ["start.v1"],
   );
+});
+
+test("a node of the previous release fails the startup, and must be upgraded first", async (t) => {
+  for (const detail of [
+    "a plan with a workflow needs a handler for tidings.workflow.timer.v1",
+    "unknown field `keep_for_ms`, expected `receives` at line 1 column 300",
+  ]) {
+    const old = await ScriptedNode.listen(t);
+    old.intercept = ({ body }) => Boolean(body.plan) && problem(422, detail);
+    const instance = old.start(service("s").workflow(Start, { keepFor: "1h" }, async () => 1));
+    await assert.rejects(instance.whenReady(), {
+      name: "PlanError",
+      message: /upgrade the nodes first/,
+    });
+  }
 });

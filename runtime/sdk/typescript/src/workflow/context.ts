@@ -6,37 +6,28 @@ import type { Delivery } from "../delivery.js";
 import { AskFailed, StepCancelled, Unstorable } from "../errors.js";
 import { type EventType, type RequestType, encodeEvent } from "../event.js";
 import { encodeInput } from "../input.js";
-import { type Json, parse, stringify } from "../json.js";
+import { type Json, copy, parse } from "../json.js";
+import type { NewWait, OpenWait, RunRecord, RunSignal } from "../protocol.js";
 import type { Schema } from "../schema.js";
 import { checkReplayed, decodeResult, encodeResult } from "../step-values.js";
 import type { AnyStepOptions } from "../steps.js";
 import { type ServiceRef, nameOf } from "../ticket.js";
-import { type Duration, millis } from "../time.js";
+import { type Duration, millis, optionalMillis } from "../time.js";
 import {
-  type Requests,
   changedRequests,
+  checkNoDeadlock,
   encodeRequests,
-  forwardCancellation,
-  send,
+  hashKeys,
+  keysOf,
   settle,
 } from "./asks.js";
-import {
-  type AskResult,
-  type Operation,
-  REQUEST_MS_MAX,
-  SIGNALS_MAX,
-  type StoredRecord,
-  type StoredSignal,
-  type Wait,
-  token,
-} from "./format.js";
-import { valueOf } from "./journal.js";
 import { onceCx } from "./once.js";
+import { Signals } from "./pages.js";
 import { type Replay, uncatchable } from "./replay.js";
-import type { RunStore } from "./store.js";
 import {
   type AskOptions,
   type Definition,
+  type Definitions,
   type OnceCx,
   type ReceiveOptions,
   type Workflow,
@@ -46,42 +37,32 @@ import {
 /** Draining a whole buffer at once could exceed the timeout, or the steps and bytes that one event may have. */
 const SIGNALS_PER_EVENT = 32;
 
-/** What the waking event brings to a run. */
-export interface Trigger {
-  /** The wake timer's due time, if it has fired. */
-  readonly dueMs?: number;
-  /** Cleared when a `receive` takes it. */
-  signal?: StoredSignal | undefined;
-  /** The open ask's results. */
-  readonly results?: AskResult[];
-  /** Whether an earlier event has stored a cancellation. A newer one must not change how a retry sees the results. */
-  readonly wasCancelling?: boolean;
-}
+type Deadline = Pick<NewWait, "timeout_ms" | "until_ms">;
 
 /** {@link Workflow} documents and types these members. */
 export class WorkflowContext implements Record<keyof Workflow, unknown> {
   readonly #cx: Delivery;
-  readonly #store: RunStore;
   readonly #replay: Replay;
   readonly #definition: Definition;
-  readonly #trigger: Trigger;
+  readonly #definitions: Definitions;
+  readonly #signals: Signals;
   /** The signals that `reply` accepts. */
-  readonly #requests = new Map<object, { record: StoredRecord; schema: Schema }>();
+  readonly #requests = new Map<object, { record: RunRecord; schema: Schema }>();
   #nTaken = 0;
 
-  constructor(store: RunStore, replay: Replay, definition: Definition, trigger: Trigger) {
-    this.#cx = store.cx;
-    this.#store = store;
+  constructor(cx: Delivery, replay: Replay, definition: Definition, definitions: Definitions) {
+    this.#cx = cx;
     this.#replay = replay;
     this.#definition = definition;
-    this.#trigger = trigger;
+    this.#definitions = definitions;
+    this.#signals = new Signals(cx, replay.activation);
   }
 
   get key() {
     return this.#cx.key;
   }
   get runId() {
-    return this.#replay.run.id;
+    return this.#replay.activation.run;
   }
   get service() {
     return this.#cx.service;
@@ -105,7 +86,7 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
   }
 
   async now(name: string): Promise<Date> {
-    return new Date(await this.#value(name, () => this.#store.nowMs()));
+    return new Date(await this.#value(name, () => this.#cx.now().getTime()));
   }
 
   random(name: string): Promise<number> {
@@ -126,10 +107,10 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
     { result: schema }: { result?: Schema } = {},
   ): Promise<unknown> {
     const replay = this.#replay;
-    const read = ({ value }: StoredRecord) => {
-      const json = replay.journal.read(value);
-      if (schema) orRefuse(misfit(name), () => checkReplayed(schema, json));
-      return schema ? decodeRecorded(name, schema, json) : json;
+    const read = (json: Json = null) => {
+      if (!schema) return copy(json);
+      orRefuse(misfit(name), () => checkReplayed(schema, json));
+      return decodeRecorded(name, schema, json);
     };
     const perform = async () => {
       let isOpen = true;
@@ -141,17 +122,15 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
         void replay.abort(error);
         throw error;
       });
-      const begun = this.#begin(name, "once");
       const result = await replay.inside(name, () => call(cx));
       isOpen = false;
-      const json = orRefuse(`cannot record the result of the once "${name}"`, () =>
-        encodeResult(result, schema),
-      );
-      const record = this.#finish(begun, "succeeded", json);
-      replay.add(record);
-      return read(record);
+      const value = orRefuse(`cannot record the result of the once "${name}"`, () =>
+        parse(encodeResult(result, schema)),
+      ) as Json;
+      replay.add({ name, kind: "once", value });
+      return read(value);
     };
-    return replay.once(name, (record) => (record ? read(record) : perform()));
+    return replay.once(name, (record) => (record ? read(record.value) : perform()));
   }
 
   emit(name: string, type: EventType, data: unknown, options?: EmitOptions): Promise<void> {
@@ -166,22 +145,19 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
       );
     const { name, ticket } = request.record;
     return this.#effect(`${name}/reply`, () => {
-      const { run } = this.#replay;
       const reply = orRefuse(`cannot encode the reply to "${name}"`, () =>
         encodeInput(request.schema, value, "reply"),
       );
-      if (!ticket || !run.signal_tickets?.includes(ticket)) return;
-      run.signal_tickets = run.signal_tickets.filter((other) => other !== ticket);
-      this.#store.answer(ticket, { reply });
+      if (ticket) this.#replay.replies.push({ ticket, reply });
     });
   }
 
   sleep(name: string, duration: Duration): Promise<void> {
-    return this.#sleep(name, () => duration);
+    return this.#sleep(name, () => ({ timeout_ms: millis(duration) }));
   }
 
   sleepUntil(name: string, time: Date): Promise<void> {
-    return this.#sleep(name, () => Math.max(time.getTime() - this.#store.nowMs(), 0));
+    return this.#sleep(name, () => ({ until_ms: millis(Math.max(time.getTime(), 0)) }));
   }
 
   receive(
@@ -191,34 +167,40 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
   ): Promise<unknown> {
     const types = Array.isArray(oneOrMore) ? oneOrMore : [oneOrMore];
     const typeNamed = (wanted: string | undefined) => types.find(({ type }) => type === wanted);
-    const matches = (signal: StoredSignal) => {
+    const matches = (signal: RunSignal) => {
       const type = typeNamed(signal.type);
-      if (!type || (signal.run && signal.run !== token(this.runId))) return false;
+      if (!type) return false;
       try {
-        return !where || where(decodeRecorded(name, type.data, parse(signal.json) as Json));
+        return !where || where(decodeRecorded(name, type.data, signal.data));
       } catch (error) {
         throw uncatchable(error, `the filter of "${name}"`);
       }
     };
-    const resolve = async (open: Wait | undefined) => {
+    const resolve = async (open: OpenWait | undefined): Promise<RunRecord> => {
       if (types.length === 0) throw new Unstorable(`the receive "${name}" needs a signal type`);
       const undeclared = types.find(({ type }) => !receives(this.#definition, type));
       if (undeclared)
         throw new Unstorable(
           `"${name}" cannot receive ${undeclared.type}; add that type to the workflow's \`receives\``,
         );
-      const wait = open ?? this.#beginReceive(name, timeout, until);
-      wait.types = types.map(({ type }) => type);
-      const latestMs = (until && wait.until_ms) ?? Infinity;
-      const signal = await this.#takeSignal(wait, (it) => it.arrived_ms <= latestMs && matches(it));
-      if (!signal) return this.#suspendUnlessDue(wait, open, "timed_out");
-      const { type, json, ticket } = signal;
-      if (ticket) this.#keepTicket(ticket);
-      return { ...this.#finish(wait, "succeeded", json), type, ticket };
+      const deadline = open ? { until_ms: open.until_ms } : deadlineOf(name, timeout, until);
+      const kind = "receive";
+      const wait: NewWait = { name, kind, types: types.map(({ type }) => type), ...deadline };
+      const latestMs = (until && deadline.until_ms) ?? Infinity;
+      const signal = await this.#signals.take((next) => next.sent_ms <= latestMs && matches(next));
+      if (!signal) {
+        if (!open?.timed_out) return this.#suspendOrCancel(wait);
+        this.#replay.add({ name, kind, timed_out: true });
+        return { name, kind, state: "timed_out" };
+      }
+      if (++this.#nTaken > SIGNALS_PER_EVENT) return this.#suspend({ ...wait, ready: true });
+      const { place, type, data, ticket } = signal;
+      this.#replay.add({ name, kind, signal: place });
+      return { name, kind, state: "succeeded", type, value: data, ticket };
     };
     return this.#replay.wait(name, "receive", resolve, (record) => {
-      if (record.outcome === "cancelled") throw new StepCancelled(name);
-      if (record.outcome === "timed_out" && (timeout ?? until) !== undefined) return undefined;
+      if (record.state === "cancelled") throw new StepCancelled(name);
+      if (record.state === "timed_out" && (timeout ?? until) !== undefined) return undefined;
       const type = typeNamed(record.type);
       if (!type)
         throw new Unstorable(
@@ -226,7 +208,7 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
         );
       const signal = {
         type: type.type,
-        data: decodeRecorded(name, type.data, this.#replay.journal.read(record.value)),
+        data: decodeRecorded(name, type.data, record.value ?? null),
       };
       if (type.reply) this.#requests.set(signal, { record, schema: type.reply });
       return signal;
@@ -285,7 +267,7 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
           `continueAsNew cannot change the key to ${JSON.stringify(key)}; emit a start event instead`,
         );
       await yieldOnce();
-      return this.#replay.stop({ kind: "continued", json: stringify(data) });
+      return this.#replay.stop({ kind: "continued", input: data ?? null });
     });
   }
 
@@ -297,63 +279,20 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
     return this.#replay.once(name, (record) => {
       if (record) return;
       apply();
-      this.#replay.add(this.#finish(this.#begin(name, "once"), "succeeded"));
+      this.#replay.add({ name, kind: "once" });
     });
   }
 
-  #sleep(name: string, duration: () => Duration): Promise<void> {
-    // Untyped code may omit the duration, which must be rejected instead of meaning forever.
-    const resolve = (open: Wait | undefined) =>
-      this.#suspendUnlessDue(
-        open ?? this.#begin(name, "sleep", duration() ?? NaN),
-        open,
-        "succeeded",
-      );
-    return this.#replay.wait(name, "sleep", resolve, ({ outcome }) => {
-      if (outcome === "cancelled") throw new StepCancelled(name);
+  #sleep(name: string, deadline: () => Deadline): Promise<void> {
+    const resolve = (open: OpenWait | undefined) =>
+      this.#suspendOrCancel({
+        name,
+        kind: "sleep",
+        ...(open ? { until_ms: open.until_ms } : orRefuse(invalidTime("sleep", name), deadline)),
+      });
+    return this.#replay.wait(name, "sleep", resolve, ({ state }) => {
+      if (state === "cancelled") throw new StepCancelled(name);
     });
-  }
-
-  async #suspendUnlessDue(
-    wait: Wait,
-    open: Wait | undefined,
-    ifDue: StoredRecord["outcome"],
-  ): Promise<StoredRecord> {
-    const { dueMs } = this.#trigger;
-    // A receive can also be woken early, to drain its buffer.
-    const isDue =
-      dueMs !== undefined && (wait.kind === "sleep" || dueMs >= (wait.until_ms ?? Infinity));
-    if (open && isDue) return this.#finish(wait, ifDue);
-    // A signal that was not taken may still be dead-lettered, so its event must not carry the compensation.
-    if (this.#replay.isCancelling && !this.#trigger.signal) return this.#finish(wait, "cancelled");
-    return this.#replay.stop({ kind: "waiting", wait });
-  }
-
-  async #takeSignal(
-    wait: Wait,
-    matches: (signal: StoredSignal) => boolean,
-  ): Promise<StoredSignal | undefined> {
-    for await (const [name, signal] of this.#store.signals()) {
-      if (!matches(signal)) continue;
-      if (++this.#nTaken > SIGNALS_PER_EVENT)
-        return this.#replay.stop({ kind: "waiting", wait, isReady: true });
-      this.#store.removeSignal(name);
-      return signal;
-    }
-    const { signal } = this.#trigger;
-    if (!signal || !matches(signal)) return undefined;
-    this.#trigger.signal = undefined;
-    return signal;
-  }
-
-  /** The limit keeps an endless loop that never replies from outgrowing its entry. */
-  #keepTicket(ticket: string): void {
-    const tickets = (this.#replay.run.signal_tickets ??= []);
-    if (tickets.push(ticket) > SIGNALS_MAX)
-      this.#store.fail(
-        tickets.shift(),
-        `the run has left more than ${SIGNALS_MAX} signals without a reply`,
-      );
   }
 
   #ask(
@@ -361,87 +300,69 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
     service: string,
     type: RequestType,
     data: unknown[],
-    { timeout = REQUEST_MS_MAX }: AskOptions,
+    { timeout }: AskOptions,
     unwrap: (results: unknown[]) => unknown,
   ): Promise<unknown> {
     const replay = this.#replay;
-    let encoded: Requests | undefined;
-    const encode = () => (encoded ??= encodeRequests(service, type, data));
-    const resolve = async (open: Wait | undefined) => {
-      const { requests, hash } = encode();
-      const wait = open ?? this.#begin(name, "ask", timeout);
-      const context = token(`${replay.keyPrefix}\n${name}\n${wait.started_ms}\n${hash}`);
-      if (open && open.token !== context) throw changedRequests(name);
-      const results = data.length === 0 ? [] : open && this.#trigger.results;
-      if (results)
-        return {
-          ...this.#finish(wait, this.#outcomeOf(results), stringify(results)),
-          input_hash: hash,
-        };
-      if (replay.isCancelling) {
-        if (!open) return this.#finish(wait, "cancelled");
-        await forwardCancellation(this.#cx, open.service ?? service, requests, context);
-      } else if (!open) {
-        const timeoutMs = Math.min(millis(timeout), REQUEST_MS_MAX);
-        Object.assign(wait, {
-          service,
-          types: [type.type],
-          token: context,
-          until_ms: wait.started_ms + timeoutMs,
-        });
-        send(this.#store, type, requests, context, timeoutMs);
-      }
-      return replay.stop({ kind: "waiting", wait });
+    const encode = () => encodeRequests(service, type, data);
+    const resolve = (open: OpenWait | undefined) => {
+      const requests = encode();
+      const wait: NewWait = {
+        name,
+        kind: "ask",
+        service,
+        types: [type.type],
+        keys: keysOf(requests),
+      };
+      // The ask stays open, so that a compensation never overlaps the work that it undoes.
+      if (open) return this.#suspend({ ...wait, cancel_requests: replay.isCancelling });
+      const timeout_ms = orRefuse(invalidTime("ask", name), () => optionalMillis(timeout));
+      if (!replay.isCancelling) checkNoDeadlock(this.#cx, this.#definitions, type, requests);
+      this.#cx.offerSchema(type);
+      return this.#suspendOrCancel({ ...wait, timeout_ms, requests });
     };
-    return replay.wait(name, "ask", resolve, ({ outcome, value, input_hash }) => {
-      if (input_hash && input_hash !== encode().hash) throw changedRequests(name);
-      const stored = (replay.journal.read(value) ?? []) as unknown as AskResult[];
-      const results = settle(name, stored, (reply) => decodeRecorded(name, type.reply, reply));
-      if (outcome === "cancelled") throw new StepCancelled(name, results);
+    const read = (record: RunRecord) => {
+      if (record.input_hash && record.input_hash !== hashKeys(encode()))
+        throw changedRequests(name);
+      const results = settle(record, (reply) => decodeRecorded(name, type.reply, reply));
+      if (record.state === "cancelled") throw new StepCancelled(name, results);
       if (results.length !== data.length) throw changedRequests(name);
       return unwrap(results);
-    });
+    };
+    return replay.wait(name, "ask", resolve, read, data.length === 0);
   }
 
-  #outcomeOf(results: AskResult[]): StoredRecord["outcome"] {
-    if (
-      this.#trigger.wasCancelling &&
-      this.#replay.isCancelling &&
-      results.some(({ outcome }) => outcome === "cancelled")
-    )
-      return "cancelled";
-    return results.every(({ outcome }) => outcome === "replied") ? "succeeded" : "failed";
+  #suspendOrCancel(wait: NewWait): RunRecord | Promise<never> {
+    if (!this.#replay.isCancelling) return this.#suspend(wait);
+    const { name, kind } = wait;
+    this.#replay.add({ name, kind, cancelled: true });
+    return { name, kind, state: "cancelled" };
   }
 
-  #beginReceive(name: string, timeout: Duration | undefined, until: Date | undefined): Wait {
-    if (typeof timeout === "number" && timeout < 0)
-      throw new Unstorable(
-        `the receive "${name}" has a negative timeout; pass a fixed deadline as \`until\``,
-      );
-    if (until === undefined) return this.#begin(name, "receive", timeout);
-    if (timeout !== undefined)
-      throw new Unstorable(`the receive "${name}" has both timeout and until; choose one`);
-    const until_ms = orRefuse(`the receive "${name}" needs a valid Date as \`until\``, () =>
-      millis(until.getTime()),
+  #suspend(wait: NewWait): Promise<never> {
+    return this.#replay.stop({ kind: "waiting", wait });
+  }
+}
+
+function deadlineOf(
+  name: string,
+  timeout: Duration | undefined,
+  until: Date | undefined,
+): Deadline {
+  if (typeof timeout === "number" && timeout < 0)
+    throw new Unstorable(
+      `the receive "${name}" has a negative timeout; pass a fixed deadline as \`until\``,
     );
-    return { ...this.#begin(name, "receive"), until_ms };
-  }
+  if (until === undefined)
+    return { timeout_ms: orRefuse(invalidTime("receive", name), () => optionalMillis(timeout)) };
+  if (timeout !== undefined)
+    throw new Unstorable(`the receive "${name}" has both timeout and until; choose one`);
+  const refusal = `the receive "${name}" needs a valid Date as \`until\``;
+  return { until_ms: orRefuse(refusal, () => millis(until.getTime())) };
+}
 
-  #begin(name: string, kind: Operation, duration?: Duration): Wait {
-    const started_ms = this.#store.nowMs();
-    if (duration === undefined) return { name, kind, started_ms };
-    const ms = orRefuse(`the ${kind} "${name}" has an invalid time`, () => millis(duration));
-    return { name, kind, started_ms, until_ms: started_ms + ms };
-  }
-
-  #finish(
-    { name, kind, started_ms }: Wait,
-    outcome: StoredRecord["outcome"],
-    json = "null",
-  ): StoredRecord {
-    const duration_ms = Math.max(this.#store.nowMs() - started_ms, 0);
-    return { name, kind, outcome, started_ms, duration_ms, value: valueOf(json) };
-  }
+function invalidTime(kind: string, name: string): string {
+  return `the ${kind} "${name}" has an invalid time`;
 }
 
 /** Turns any error into a broken rule. */

@@ -7,7 +7,9 @@ import { type EventType, type RequestType, encodeEvent } from "../event.js";
 import type { RunResponse } from "../protocol.js";
 import type { Input, Output, Schema } from "../schema.js";
 import { decodeResult } from "../step-values.js";
-import { RUN_HEADER } from "./format.js";
+
+/** Addresses a signal to one run, by its token. */
+const RUN_HEADER = "workflowrun";
 
 /** The result of the workflow that this type starts. */
 export type ResultOf<Start extends EventType> = Start extends RequestType
@@ -26,7 +28,7 @@ export function hasFinished({ status }: RunResponse): boolean {
   return status === "completed" || status === "failed" || status === "cancelled";
 }
 
-/** One workflow run. Store its `key` and `id` to find it again with `client.workflowRun`, until a day after it ends. */
+/** One workflow run. Store its `key` and `id` to find it again with `client.workflowRun`, for as long as the run is kept. */
 export class RunHandle<Result = unknown> {
   readonly #type: EventType;
   readonly #access: RunAccess;
@@ -80,7 +82,7 @@ export class RunHandle<Result = unknown> {
       throw new DataError(
         `the signal's key is ${JSON.stringify(key)}, but the run's key is ${JSON.stringify(this.key)}`,
       );
-    const headers = { ...options.headers, [RUN_HEADER]: await portableToken(this.id) };
+    const headers = { ...options.headers, [RUN_HEADER]: await runToken(this.id) };
     return this.#access.publish(type, data, { ...options, headers });
   }
 
@@ -98,7 +100,7 @@ export class RunHandle<Result = unknown> {
     const response = await this.#access.read(options, waits);
     if (response) return response;
     throw this.#error(
-      "is unknown: the service or key is wrong, its start was skipped, it ended over a day ago, or another event had the same ID (IDs must be unique per topic, not only per key)",
+      "is unknown: the service or key is wrong, its start was skipped, it has expired (see `keepFor`), or another event had the same ID (IDs must be unique per topic, not only per key)",
       "unknown",
     );
   }
@@ -112,7 +114,7 @@ export class RunHandle<Result = unknown> {
 }
 
 /** A run's token, computed with the API that edge runtimes have too. */
-async function portableToken(id: string): Promise<string> {
+export async function runToken(id: string): Promise<string> {
   const digest = await crypto.subtle.digest("SHA-256", new TextEncoder().encode(id));
   return Array.from(new Uint8Array(digest, 0, 16), (byte) =>
     byte.toString(16).padStart(2, "0"),

@@ -4,37 +4,44 @@ import type { AsyncLocalStorage } from "node:async_hooks";
 import { builtin, utf8Length } from "#platform";
 import { StepPromise } from "../active-step.js";
 import { Fatal, Skip, StepCancelled, StepFailed, Unstorable } from "../errors.js";
+import { type Json, copy } from "../json.js";
+import type {
+  Activation,
+  NewRecord,
+  NewWait,
+  OpenWait,
+  Operation,
+  RunRecord,
+  SignalReply,
+  StoredStep,
+} from "../protocol.js";
 import { type AnyStepOptions, NAME_BYTES_MAX, type Steps } from "../steps.js";
 import { nextTurn } from "../time.js";
-import {
-  type Operation,
-  RECORDS_MAX,
-  type StoredRecord,
-  type StoredRun,
-  type Wait,
-} from "./format.js";
-import { type RunJournal, recordOf } from "./journal.js";
 
-/** Why a call has stopped. A wait that `isReady` wakes at once. Nothing commits after `aborted`. */
+/** The node checks this only at a wait, which an endless loop may never reach. */
+const RECORDS_MAX = 10_000;
+
+/** Why a call has stopped. Nothing commits after `aborted`. */
 export type Stop =
   | { kind: "returned"; value: unknown }
   | { kind: "threw"; error: unknown }
-  | { kind: "waiting"; wait: Wait; isReady?: true }
-  | { kind: "continued"; json: string }
+  | { kind: "waiting"; wait: NewWait }
+  | { kind: "continued"; input: Json }
   | { kind: "aborted"; error: unknown };
 
 /** The name of the enclosing `once`. It is set on first use, because each such storage slows all promises. */
 let inOnce: AsyncLocalStorage<string> | undefined;
 
 export class Replay {
-  /** Begins the idempotency keys and ask tokens of this generation. */
-  readonly keyPrefix: string;
+  readonly replies: SignalReply[] = [];
+  /** It is `raised` once the function has seen it. */
+  cancellation: "requested" | "raised" | undefined;
   /** The wait at which the run was suspended, until the function reaches it. */
-  unreachedWait: Wait | undefined;
-  /** The kinds of the operations that the function has reached, in that order. */
-  readonly #reached = new Map<string, Operation>();
+  #unreachedWait: OpenWait | undefined;
+  /** The operations that the function has reached, in that order. */
+  readonly #reached = new Set<string>();
   /** The new records, except those of steps. */
-  readonly #added = new Map<string, StoredRecord>();
+  readonly #added = new Map<string, NewRecord>();
   /** The failures after which the function has started nothing. */
   readonly #unhandled = new Set<string>();
   readonly #runningOnces = new Set<string>();
@@ -50,22 +57,24 @@ export class Replay {
   #nNew = 0;
 
   constructor(
-    readonly run: StoredRun,
-    readonly journal: RunJournal,
+    readonly activation: Activation,
+    private readonly records: ReadonlyMap<string, RunRecord>,
     private readonly steps: Steps,
   ) {
-    this.keyPrefix = `${run.seed}/${run.generation ?? 0}`;
-    this.unreachedWait = run.wait;
+    this.#unreachedWait = activation.wait;
+    if (activation.cancelling) this.cancellation = "requested";
+    else if ([...records.values()].some(({ state }) => state === "cancelled"))
+      this.cancellation = "raised";
   }
 
   /** Whether the next unfinished operation should raise the run's cancellation. */
   get isCancelling(): boolean {
-    return this.run.cancellation === "requested" && !this.unreachedWait && !this.#isShielded;
+    return this.cancellation === "requested" && !this.#unreachedWait && !this.#isShielded;
   }
 
   /** Whether the run had already come further than the function is now. */
   get isBehind(): boolean {
-    return this.unreachedWait !== undefined || this.steps.unreached.length > 0;
+    return this.#unreachedWait !== undefined || this.steps.unreached.length > 0;
   }
 
   /** Aborted once the function has stopped and its steps have ended. */
@@ -113,12 +122,12 @@ export class Replay {
       this.#checkStart(`the step "${name}"`);
       const record = this.#reach(name, "step");
       // A replayed step skips its inner steps, so their names never appear as reached.
-      if (record && isInner && !this.unreachedWait) throw repeated(name);
+      if (record && isInner && !this.#unreachedWait) throw repeated(name);
       if (!isValue && !isInner) this.#unhandled.clear();
       const nPauses = this.#nPauses;
       return this.steps.run(name, call, options, {
-        keyPrefix: this.keyPrefix,
-        recorded: record && this.journal.asStep(record),
+        keyPrefix: this.activation.key_prefix,
+        recorded: record && asStep(record),
         isCancelled: this.isCancelling && !isValue && !isInner,
         isValue,
         // A sibling's failure can surface after the function has moved on.
@@ -131,10 +140,7 @@ export class Replay {
   }
 
   /** Runs a `once`, whose `work` gets its earlier record. */
-  async once<T>(
-    name: string,
-    work: (record: StoredRecord | undefined) => T | Promise<T>,
-  ): Promise<T> {
+  async once<T>(name: string, work: (record: RunRecord | undefined) => T | Promise<T>): Promise<T> {
     if (this.#hasStopped) return this.#ignore();
     try {
       this.#checkStart(`"${name}"`);
@@ -164,32 +170,32 @@ export class Replay {
   }
 
   /**
-   * Runs a wait. Without a record, `resolve` ends the wait or stops the call; it gets the stored wait if the run was
-   * suspended here. `read` turns the record into the wait's result, or throws its `StepFailed`.
+   * Runs a wait. Without a record, `resolve` ends the wait or stops the call; it gets the open wait if the run was
+   * suspended here. `read` turns the record into the wait's result, or throws its `StepFailed`. A wait that `isEmpty`
+   * succeeds at once, and leaves no record.
    */
   wait<T>(
     name: string,
     kind: Operation,
-    resolve: (open: Wait | undefined) => Promise<StoredRecord>,
-    read: (record: StoredRecord) => T,
+    resolve: (open: OpenWait | undefined) => RunRecord | Promise<RunRecord>,
+    read: (record: RunRecord) => T,
+    isEmpty = false,
   ): Promise<T> {
     const subject = `the ${kind} "${name}"`;
     return this.alone(subject, async (yieldOnce) => {
-      let record = this.#reach(name, kind);
+      const record = this.#reach(name, kind);
       this.#unhandled.clear();
       if (kind !== "ask") {
         this.#isShielded = false;
         this.#nPauses += 1;
       }
-      if (!record) {
-        const open = this.unreachedWait;
-        if (open?.name === name) this.unreachedWait = undefined;
-        this.checkCaughtUp(subject);
-        await yieldOnce();
-        record = await resolve(open);
-        this.add(record);
-      }
-      return read(record);
+      const open = this.#unreachedWait?.name === name ? this.#unreachedWait : undefined;
+      if (open) this.#unreachedWait = undefined;
+      else if (record || isEmpty) return read(record ?? { name, kind, state: "succeeded" });
+      this.checkCaughtUp(subject);
+      await yieldOnce();
+      // An open sleep or ask that has ended has its record already.
+      return read(record ?? (await resolve(open)));
     });
   }
 
@@ -226,15 +232,22 @@ export class Replay {
     return promise as Promise<T>;
   }
 
-  add(record: StoredRecord): void {
+  add(record: NewRecord): void {
     this.#added.set(record.name, record);
+  }
+
+  /** Lets a cancelled run end although its function fails before the open wait. */
+  cancelUnreachedWait(): void {
+    if (!this.#unreachedWait) return;
+    const { name, kind } = this.#unreachedWait;
+    if (!this.records.has(name)) this.add({ name, kind, cancelled: true });
   }
 
   /** The function is about to see this failure. */
   noteFailure(failure: StepFailed): void {
     if (this.#hasStopped) return;
     this.#isShielded = true;
-    if (failure instanceof StepCancelled) this.run.cancellation = "raised";
+    if (failure instanceof StepCancelled) this.cancellation = "raised";
     else this.#unhandled.add(failure.step);
   }
 
@@ -244,19 +257,19 @@ export class Replay {
 
   /** Throws unless the function has reached the wait at which the run was suspended. */
   checkCaughtUp(subject: string): void {
-    if (!this.unreachedWait) return;
-    const { kind, name } = this.unreachedWait;
+    if (!this.#unreachedWait) return;
+    const { kind, name } = this.#unreachedWait;
     throw new Unstorable(
       `it is suspended at the ${kind} "${name}", but the function reached ${subject} instead; restore that wait, and guard the change with wf.patched`,
     );
   }
 
   /** This event's records in the order in which they began, followed by the steps that the function has not reached. */
-  newRecords(): StoredRecord[] {
+  newRecords(): NewRecord[] {
     const records = new Map(this.#added);
-    for (const step of this.steps.finished)
-      if (!this.journal.get(step.name)) records.set(step.name, recordOf(step));
-    return [...new Set([...this.#reached.keys(), ...records.keys()])].flatMap(
+    for (const { name } of this.steps.finished)
+      if (!this.records.has(name)) records.set(name, { name, kind: "step" });
+    return [...new Set([...this.#reached, ...records.keys()])].flatMap(
       (name) => records.get(name) ?? [],
     );
   }
@@ -291,7 +304,7 @@ export class Replay {
   }
 
   /** Claims a name, and returns its record if an earlier event has finished it. */
-  #reach(name: string, kind: Operation): StoredRecord | undefined {
+  #reach(name: string, kind: Operation): RunRecord | undefined {
     const nBytes =
       typeof name === "string" && name.isWellFormed()
         ? utf8Length(name.replace(/\/reply$/, ""))
@@ -301,15 +314,16 @@ export class Replay {
         `a ${kind} has an invalid name; pass a string of 1 to ${NAME_BYTES_MAX} bytes first`,
       );
     if (this.#reached.has(name)) throw repeated(name);
-    this.#reached.set(name, kind);
-    const record = this.journal.get(name);
-    const earlier = record ?? (this.run.wait?.name === name ? this.run.wait : undefined);
+    this.#reached.add(name);
+    const record = this.records.get(name);
+    const { wait } = this.activation;
+    const earlier = record ?? (wait?.name === name ? wait : undefined);
     const earlierKind = earlier?.kind ?? (this.steps.hasFinished(name) ? "step" : kind);
     if (earlierKind !== kind)
       throw new Unstorable(
         `"${name}" was recorded as ${earlierKind}, but is now used for ${kind}; choose a new name, and guard the change with wf.patched`,
       );
-    if (!record && this.journal.size + ++this.#nNew > RECORDS_MAX)
+    if (!record && this.records.size + ++this.#nNew > RECORDS_MAX)
       throw new Unstorable(
         `its journal is full at ${RECORDS_MAX} records; call wf.continueAsNew in long loops`,
       );
@@ -325,6 +339,20 @@ export function uncatchable(cause: unknown, subject: string): unknown {
     `${subject} threw ${cause.name}; return a value, and throw in the workflow function instead`,
     { cause },
   );
+}
+
+/** A record in the form in which steps replay it. The function may change its value, so that is a copy. */
+function asStep({
+  name,
+  state,
+  value = null,
+  error,
+  input_hash,
+  outcome_unknown,
+}: RunRecord): StoredStep {
+  const step = { name, input_hash, outcome_unknown, started_ms: 0, duration_ms: 0, attempt: 0 };
+  if (state === "succeeded") return { ...step, state, result: copy(value) };
+  return { ...step, state: state === "cancelled" ? state : "failed", error, handled: true };
 }
 
 function repeated(name: string): Error {

@@ -22,6 +22,10 @@ export interface WorkflowOptions<Receives extends EventType = EventType> extends
   ifRunning?: "queue" | "skip";
   /** Lets everyone who may start a run cancel it. Operators always can. Default: `true`. */
   cancellable?: boolean;
+  /** How long a finished run keeps its ID, result and timeline: 10 minutes to 365 days. Default: a day. */
+  keepFor?: Duration;
+  /** How long a failed run stays visible, if that is longer: 10 minutes to 365 days. Default: a week. */
+  keepFailedFor?: Duration;
 }
 
 /** A received event. With several types, `signal.type === Approve.type` narrows it. */
@@ -227,6 +231,6 @@ export interface Definition {
 /** A service's workflows, by the name of their start type. */
 export type Definitions = ReadonlyMap<string, Definition>;
 
-export function receives(definition: Definition | undefined, type: string): boolean {
-  return definition?.options.receives?.some((signal) => signal.type === type) ?? false;
+export function receives(definition: Definition, type: string): boolean {
+  return definition.options.receives?.some((signal) => signal.type === type) ?? false;
 }
