@@ -43,7 +43,9 @@ fn schema_names_do_not_collide_with_generated_code() {
 fn the_page_shows_only_tested_code() {
     let unindented = |code: &str| code.lines().map(str::trim).collect::<Vec<_>>().join("\n");
     let programs = [
+        "services/payments/go/approvals.go",
         "services/payments/go/main.go",
+        "services/payments/java/src/main/java/payments/Approvals.java",
         "services/payments/java/src/main/java/payments/Payments.java",
         "tests/accept/go_java/GsonClient.java",
         "tests/accept/go_java/NativeClient.java",
@@ -269,6 +271,94 @@ mod slow {
         assert_no_needless_charges(
             "mvn --quiet --file java compile dependency:copy-dependencies",
             "java -cp 'java/target/classes:java/target/dependency/*' payments.Payments",
+        );
+    }
+
+    /// The instance is killed while three runs wait, and a fourth is between its payment and its confirmation.
+    /// Only that confirmation may be called again, and with the same idempotency key.
+    fn assert_approvals_survive_a_kill(build: &str, program: &str) {
+        let folder = Folder::new();
+        copy_into(&folder, "services/payments");
+        shell(&folder, build).text();
+        let node = Node::started(relaxed(tidings("serve --quiet")));
+        let log = folder.join("approvals.log");
+        let start = |variable: &str, value: &str| {
+            let mut command = shell(&folder, &format!("exec {program}"));
+            command.env("TIDINGS_CLIENT__SERVER", node.url()).env(variable, value);
+            Process::start(command, log.clone())
+        };
+        let send = |kind: &str, claim: &str, data: Value| {
+            let event = json!({"type": kind, "key": claim, "data": data});
+            node.post_events("claims", [event]).unwrap();
+        };
+        let run_with = |claim: &str, status: &str| -> Value {
+            eventually(secs(60), || {
+                let shown = node.try_run(&format!("workflow show approvals {claim}"))?;
+                if shown["run"]["status"] == status { Ok(shown) } else { Err(shown.to_string()) }
+            })
+        };
+
+        node.run("topic create claims");
+        let mut first = start("SLOW_STEP", "confirm");
+        for claim in ["approved", "rejected", "cancelled", "killed"] {
+            send("claim.submitted.v1", claim, json!({"cents": 950}));
+            run_with(claim, "waiting");
+        }
+        send("claim.decided.v1", "killed", json!({"approved": true}));
+        first.wait_until(secs(60), || text_of(&log).contains("claim=killed step=confirm"));
+        signal(first.pid(), Signal::KILL);
+        first.wait(secs(60));
+
+        // The open waits keep their deadlines, so only a new run times out.
+        let _second = start("REMINDER_MS", "100");
+        send("claim.decided.v1", "approved", json!({"approved": true}));
+        send("claim.decided.v1", "rejected", json!({"approved": false}));
+        send("claim.submitted.v1", "ignored", json!({"cents": 950}));
+        send("claim.submitted.v1", "invalid", json!({"cents": 0}));
+        node.run("workflow cancel approvals cancelled");
+        assert_eq!(run_with("approved", "completed")["result"], "paid");
+        assert_eq!(run_with("rejected", "completed")["result"], "rejected");
+        assert_eq!(run_with("ignored", "completed")["result"], "expired");
+        assert_eq!(run_with("killed", "completed")["result"], "paid");
+        run_with("cancelled", "cancelled");
+        run_with("invalid", "failed");
+
+        let text = text_of(&log);
+        for (claim, expected) in [
+            ("approved", "mail-0 pay confirm"),
+            ("rejected", "mail-0 reject"),
+            ("ignored", "mail-0 mail-1 mail-2 expire"),
+            ("killed", "mail-0 pay confirm confirm"),
+            ("cancelled", "mail-0"),
+            ("invalid", ""),
+        ] {
+            let steps = words_after(&text, &format!("claim={claim} step="));
+            assert_eq!(steps.join(" "), expected, "{text}");
+        }
+        let repeated = words_after(&text, "claim=killed step=confirm idempotency_key=");
+        assert_eq!(repeated[0], repeated[1]);
+        let keys = words_after(&text, "idempotency_key=");
+        let distinct: BTreeSet<_> = keys.iter().collect();
+        assert_eq!(distinct.len(), keys.len() - 1, "{text}");
+    }
+
+    /// The word that follows each occurrence of `part`.
+    fn words_after<'a>(text: &'a str, part: &str) -> Vec<&'a str> {
+        text.split(part).skip(1).filter_map(|rest| rest.split_whitespace().next()).collect()
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn the_go_workflow_repeats_no_finished_step() {
+        assert_approvals_survive_a_kill("go build -C go", "go/payments approvals");
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn the_java_workflow_repeats_no_finished_step() {
+        assert_approvals_survive_a_kill(
+            "mvn --quiet --file java compile dependency:copy-dependencies",
+            "java -cp 'java/target/classes:java/target/dependency/*' payments.Approvals",
         );
     }
 }

@@ -6,10 +6,11 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"time"
 )
 
-// ErrCancelled is returned by a step whose event was cancelled.
+// ErrCancelled is returned by a step or a wait whose event or run was cancelled.
 var ErrCancelled = errors.New("the event was cancelled")
 
 // Event is a leased event. Payloads stay raw, because decoding into `any` would round numbers.
@@ -26,6 +27,10 @@ type Event struct {
 	State   struct {
 		Value json.RawMessage `json:"value"`
 	} `json:"state"`
+
+	HasSteps     bool        `json:"has_steps"`
+	UncheckedKey string      `json:"unchecked_key"`
+	Activation   *activation `json:"activation"`
 }
 
 // Outcome ends an attempt. An ack commits State and Emit atomically.
@@ -35,6 +40,7 @@ type Outcome struct {
 	Error string `json:"error,omitempty"`
 	State any    `json:"state,omitempty"`
 	Emit  []Emit `json:"emit,omitempty"`
+	Turn  *turn  `json:"turn,omitempty"`
 }
 
 // Emit is an event that a handler emits.
@@ -85,56 +91,99 @@ type stepPage struct {
 	Cancelling bool           `json:"cancelling"`
 }
 
+// stepCall is a step's function. It takes the idempotency key.
+type stepCall func(string) (any, error)
+
+// Stepper records steps. It is an *Attempt or a *Workflow.
+type Stepper interface {
+	step(ctx context.Context, name string, call stepCall) (json.RawMessage, error)
+}
+
 // Step returns the recorded result with this name, or runs call and records its result.
 // A crash between the two repeats the call with the same idempotency key.
-func Step[T any](ctx context.Context, a *Attempt, name string, call func(string) (T, error)) (T, error) {
-	client, path := a.worker.client, a.worker.path("steps")
+func Step[T any](ctx context.Context, s Stepper, name string, call func(string) (T, error)) (T, error) {
 	var result T
+	text, err := s.step(ctx, name, func(key string) (any, error) { return call(key) })
+	if err == nil && text != nil {
+		err = json.Unmarshal(text, &result)
+	}
+	return result, err
+}
+
+func (a *Attempt) step(ctx context.Context, name string, call stepCall) (json.RawMessage, error) {
+	recorded, page, err := a.findStep(ctx, name)
+	switch {
+	case err != nil:
+		return nil, err
+	case recorded.State == "succeeded":
+		return recorded.Result, nil
+	case page.Cancelling:
+		return nil, a.cancelStep(ctx, name)
+	}
+	return a.callStep(ctx, name, page.KeyPrefix, call)
+}
+
+// findStep opens the event's steps. The step that it returns is empty if none has this name.
+func (a *Attempt) findStep(ctx context.Context, name string) (recordedStep, stepPage, error) {
+	var found recordedStep
 	var page stepPage
 	for next := new(int); next != nil; next = page.NextStep {
 		page = stepPage{}
 		request := object{"token": a.Token, "from_step": *next}
-		if err := client.PostUntilAnswered(ctx, path+"/open", request, &page); err != nil {
-			return result, err
+		if err := a.post(ctx, "steps/open", request, &page); err != nil {
+			return found, page, err
 		}
 		for _, step := range page.Steps {
-			if step.Name == name && step.State == "succeeded" {
-				return decode[T](step.Result)
+			if step.Name == name {
+				return step, page, nil
 			}
 		}
 	}
+	return found, page, nil
+}
 
+func (a *Attempt) callStep(ctx context.Context, name, keyPrefix string, call stepCall) (json.RawMessage, error) {
 	started := time.Now()
-	step := object{"name": name, "started_ms": started.UnixMilli()}
-	if page.Cancelling {
-		step["state"] = "cancelled"
-	} else {
-		hash := sha256.Sum256([]byte(page.KeyPrefix + "\n" + name))
-		var err error
-		if result, err = call(hex.EncodeToString(hash[:16])); err != nil {
-			return result, err
-		}
-		step["result"] = result
+	hash := sha256.Sum256([]byte(keyPrefix + "\n" + name))
+	value, err := call(hex.EncodeToString(hash[:16]))
+	if err != nil {
+		return nil, err
 	}
-	step["duration_ms"] = time.Since(started).Milliseconds()
+	result, err := json.Marshal(value)
+	if err != nil {
+		return nil, err
+	}
 
+	step := object{
+		"name":        name,
+		"result":      json.RawMessage(result),
+		"started_ms":  started.UnixMilli(),
+		"duration_ms": time.Since(started).Milliseconds(),
+	}
 	var response struct {
 		Earlier *recordedStep `json:"step"`
 	}
-	err := client.PostUntilAnswered(ctx, path, object{"token": a.Token, "step": step}, &response)
+	err = a.post(ctx, "steps", object{"token": a.Token, "step": step}, &response)
 	switch {
 	case err != nil:
-		return result, err
-	case page.Cancelling:
-		return result, ErrCancelled
-	case response.Earlier != nil:
-		return decode[T](response.Earlier.Result)
+		return nil, err
+	case response.Earlier == nil:
+		return result, nil
+	case response.Earlier.State != "succeeded":
+		return nil, fmt.Errorf("the step %q is already recorded as %s", name, response.Earlier.State)
 	}
-	return result, nil
+	return response.Earlier.Result, nil
 }
 
-func decode[T any](text json.RawMessage) (T, error) {
-	var value T
-	err := json.Unmarshal(text, &value)
-	return value, err
+// cancelStep returns ErrCancelled once it has recorded the step as cancelled.
+func (a *Attempt) cancelStep(ctx context.Context, name string) error {
+	step := object{"name": name, "state": "cancelled", "started_ms": time.Now().UnixMilli(), "duration_ms": 0}
+	if err := a.post(ctx, "steps", object{"token": a.Token, "step": step}, nil); err != nil {
+		return err
+	}
+	return ErrCancelled
+}
+
+func (a *Attempt) post(ctx context.Context, route string, body, result any) error {
+	return a.worker.client.PostUntilAnswered(ctx, a.worker.path(route), body, result)
 }

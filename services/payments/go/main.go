@@ -1,6 +1,7 @@
 // Payments charges each order once, and keeps a running total per customer.
+// With the argument "approvals", it runs the approval workflow instead.
 //
-// This file is the business logic. The other files speak the tidings protocol.
+// This file and approvals.go are the business logic. The other files speak the tidings protocol.
 package main
 
 import (
@@ -73,6 +74,10 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 
+	if len(os.Args) > 1 && os.Args[1] == "approvals" {
+		NewWorkflowWorker(ClientFromEnv(), "approvals", approve, submitted, decided).Run(ctx)
+		return
+	}
 	plan := Plan{
 		Workers:      16,
 		StateVersion: 1,

@@ -33,8 +33,10 @@ type Plan struct {
 
 // Route selects the events that a service handles.
 type Route struct {
-	Topic string `json:"topic"`
-	Type  string `json:"type"`
+	Topic       string `json:"topic"`
+	Type        string `json:"type"`
+	Cancellable bool   `json:"cancellable,omitempty"`
+	Workflow    object `json:"workflow,omitempty"`
 }
 
 // Handler handles one event, and must return once ctx is done. An error retries the event.

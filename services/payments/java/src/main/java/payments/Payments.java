@@ -7,7 +7,8 @@ import java.util.UUID;
 /**
  * Charges each order once, and keeps a running total per customer.
  *
- * <p>This class is the business logic. The other classes speak the tidings protocol.
+ * <p>This class and {@link Approvals} are the business logic. The other classes speak the tidings
+ * protocol.
  */
 public final class Payments {
   /** The payload of order.placed.v1. The event's key is the customer. */

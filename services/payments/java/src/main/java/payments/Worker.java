@@ -2,6 +2,7 @@ package payments;
 
 import static java.util.concurrent.TimeUnit.SECONDS;
 
+import com.fasterxml.jackson.annotation.JsonInclude;
 import com.fasterxml.jackson.annotation.JsonUnwrapped;
 import com.fasterxml.jackson.databind.JsonNode;
 import java.io.IOException;
@@ -31,7 +32,12 @@ final class Worker {
   record Plan(int workers, Integer stateVersion, List<Route> handlers) {}
 
   /** Selects the events that a service handles. */
-  record Route(String topic, String type) {}
+  @JsonInclude(JsonInclude.Include.NON_NULL)
+  record Route(String topic, String type, Boolean cancellable, Object workflow) {
+    Route(String topic, String type) {
+      this(topic, type, null, null);
+    }
+  }
 
   /** Handles one event, and must return when interrupted. An exception retries the event. */
   interface Handler {
@@ -138,7 +144,7 @@ final class Worker {
       fence(response.path("fenced"));
       // If the process was frozen, the next request omits these events, which releases them.
       if (System.nanoTime() - sent < LEASE_DURATION.toNanos()) {
-        response.path("events").forEach(event -> start(new Attempt(client, path("steps"), event)));
+        response.path("events").forEach(event -> start(new Attempt(client, path(""), event)));
       }
     } catch (IOException e) {
       log("lease request failed", e);
