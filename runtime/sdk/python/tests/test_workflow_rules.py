@@ -529,15 +529,6 @@ def test_a_plan_that_cannot_work_is_rejected() -> None:
         TestCx(state=0).cancel_timer("tidings.wake")
 
 
-def test_a_workflows_events_cannot_have_a_reaction() -> None:
-    async def react(event: Job, error: tidings.FinalError) -> None: ...
-
-    service = FakeKey(script("")).service
-    service.on_dead_letter(react)
-    with pytest.raises(PlanError, match="Job starts or signals a workflow"):
-        service._plan.to_json()
-
-
 def test_a_plan_lists_only_starts_and_a_woken_run_gets_the_longest_timeout() -> None:
     async def flow(event: Other, wf: Workflow) -> None: ...
 

@@ -110,7 +110,7 @@ class Caller:
         """Calls the handler of a single event, or the reaction to its dead letter."""
         if postponed := self.stragglers.postpone(delivery):
             return postponed
-        if handler.workflow_role:
+        if handler.workflow_role and not delivery.given_up:
             return await self._call_workflow(handler, Cx(delivery, scope, host), row)
         try:
             event = handler.decode(delivery)
