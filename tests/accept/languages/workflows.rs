@@ -370,7 +370,7 @@ pub(super) fn a_newer_entry_stops_only_its_key(language: Language) {
     assert_eq!(Script::new(it, "bystander").start("step a").result(), json!(["a"]));
     let error = it.get("/v1/services/scripts")["keyed_state"]["unreadable"]["error"].to_string();
     assert_contains(&error, "has version 2");
-    assert_contains(&error, "upgrade the tidings library");
+    assert_contains(&error, "upgrade tidings");
     assert_eq!(stored(), before);
     for run in &runs {
         assert_eq!(run.calls(), ["a"], "{}", run.key);
@@ -382,7 +382,7 @@ fn entries(run: &Script<'_>, map: &str) -> Value {
     run.it.post("/v1/services/scripts/state/entries", &query)["entries"].take()
 }
 
-/// Stores a map's entries again with version 2, as a newer library would.
+/// Stores a map's entries again with version 2, as a newer engine would.
 fn raise_entry_versions(run: &Script<'_>, map: &str) {
     let mut set = json!({});
     for entry in entries(run, map).as_array().unwrap() {

@@ -215,19 +215,28 @@ call("showSchedule", name="report")
 call("listSchedules")
 call("removeSchedule", name="report")
 
-# A workflow run pauses in its first activation, and is resumed.
+# A workflow run pauses in its first activation, is resumed, and sleeps.
 claim = {"topic": "claims", "type": "claim.v1", "on_max_attempts": "pause_key", "workflow": {"receives": []}}
-internal = [{"type": "tidings.workflow.timer.v1"}, {"type": "tidings.answers.tidings.workflow.v1"}]
+claims = {"plan": {"state_version": 1, "handlers": [claim]}}
 run = {"key": "ann", "id": "claim-1"}
 call("createTopic", {"name": "claims"}, 201)
 call("publish", {"type": "claim.v1", "data": {}, **run}, 201, topic="claims")
-leased = call("lease", {"plan": {"state_version": 1, "handlers": [claim, *internal]}}, service="claims")
+leased = call("lease", claims, service="claims")
 outcome = {"outcome": "step_failed", "token": leased["events"][0]["token"], "error": "the bank refused"}
 call("report", {"outcomes": [outcome]}, service="claims")
 wait_until(lambda: [it["status"] for it in call("listRuns", service="claims")["runs"]] == ["paused"])
 assert call("waitForRun", service="claims", wait_ms=0, **run)["status"] == "paused"
 call("showRun", service="claims", **run)
 assert call("resumeRun", run, service="claims")["resumed"]
+nap = {"name": "nap", "kind": "sleep", "timeout_ms": 0}
+turn = {"records": [{"name": "price", "kind": "once", "value": 7}], "ending": "waiting", "wait": nap}
+[begun] = call("lease", claims, service="claims")["events"]
+call("report", {"outcomes": [{"outcome": "ack", "token": begun["token"], "turn": turn}]}, service="claims")
+[woken] = call("lease", claims, service="claims")["events"]
+page = call("readActivation", {"token": woken["token"], "page": "r0.0"}, service="claims")
+assert page["records"] == woken["activation"]["records"] != []
+done = {"outcome": "ack", "token": woken["token"], "turn": {"ending": "completed"}}
+call("report", {"outcomes": [done]}, service="claims")
 
 # Removals. A lone node has no other node to remove, and it leaves a service soon after the last lease.
 erasure = {"keys": ["c-1"], "services": ["carts"], "discard_unhandled": True}
