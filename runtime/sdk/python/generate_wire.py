@@ -72,7 +72,7 @@ STRUCTS = [
     Struct("WrongField", "FieldError"),
     Struct("Problem", "Problem", "code detail retry help retry_after_ms line errors", help=_TEXT),
     # Sockets
-    Struct("ClientHead", "ClientFrameHead", "op *"),
+    Struct("ClientHead", "ClientFrameHead", "op * -cancel"),
     Struct("NodeHead", "NodeFrameHead", id=_ZERO, status=_ZERO),
     Struct("CancelNotice", "CancelNotice"),
     # Publishing
@@ -106,7 +106,13 @@ STRUCTS = [
     Struct("GivenUp", "GivenUp"),
     Struct("AnswerItem", "Answer", service=_TEXT, type=_TEXT),
     Response("AnswersPage", "AnswerPage"),
-    Struct("Delivery", "LeasedEvent", "* -caller -original_service", key=_TEXT, asked_ms=_ZERO),
+    Struct(
+        "Delivery",
+        "LeasedEvent",
+        "* -caller -original_service -partition",
+        key=_TEXT,
+        asked_ms=_ZERO,
+    ),
     Response("Grant", "Lease", expires_in_ms=_ZERO),
     # Reports
     Struct("AskedRequest", "AskedEvent", "service topic type key data headers"),
@@ -119,7 +125,7 @@ STRUCTS = [
         context=_RAW_OR_NONE,
     ),
     Stored("ReplyLater", "ReplyLaterRequest", services="list[str] = []"),
-    Struct("TicketReply", "TicketReplyRequest", "ticket reply"),
+    Struct("TicketReply", "TicketReplyRequest SignalReplyRequest", "ticket reply"),
     Struct(
         "MapWrites",
         "MapChangeRequest",
@@ -145,7 +151,7 @@ STRUCTS = [
     Struct(
         "Step",
         "StepInput Step",
-        "name started_ms duration_ms input_hash *",
+        "name started_ms duration_ms input_hash * -omitted_bytes",
         state='StepState = "succeeded"',
         calls="int = 1",
         failures=_ZERO,
@@ -156,15 +162,19 @@ STRUCTS = [
     Struct("RecordStepRequest", "RecordStepRequest", "token step"),
     Response("RecordedStep", "RecordedStep"),
     # Workflows
-    Struct("ActivationInfo", "Activation", "run workflow key_prefix records signals input *"),
+    Struct(
+        "ActivationInfo",
+        "Activation",
+        "run workflow key_prefix records signals input *",
+        now_ms=_ZERO,
+    ),
     Struct("OpenWait", "OpenWait", "name kind *"),
     Struct("Record", "JournalRecord", "name kind state value *"),
     Struct("RecordedAnswer", "RecordedAnswer"),
-    Struct("Signal", "Signal", "place type sent_ms data ticket"),
+    Struct("Signal", "Signal", "place type sent_ms data ticket leftover"),
     Struct("ActivationPageRequest", "ActivationPageRequest", "token page"),
     Response("ActivationPage", "ActivationPage"),
-    Struct("NewRecord", "RecordInput", "name kind value *"),
-    Struct("SignalReply", "SignalReplyRequest", "ticket reply"),
+    Struct("NewRecord", "RecordInput", "name kind value *", n_emitted=_ZERO, n_asks=_ZERO),
     Struct(
         "NewWait",
         "WaitInput",
@@ -178,11 +188,12 @@ STRUCTS = [
         "Turn",
         "ending wait *",
         records="list[NewRecord] = []",
-        replies="list[SignalReply] = []",
+        other_waits="list[NewWait] = []",
+        replies="list[TicketReply] = []",
         steps="list[Step] = []",
     ),
     # The test kit
-    Struct("StoredEvent", "Event", key=_TEXT),
+    Struct("StoredEvent", "Event", "* -partition", key=_TEXT),
     Response("EventPage", "EventPage", "events next"),
     Struct("StoredDeadLetter", "DeadLetter", "topic reason message attempts event trace"),
     Response("DeadLetterPage", "DeadLetterList", "dead_letters next"),

@@ -135,6 +135,28 @@ async def test_a_handler_cancels_a_thread_and_the_waiting_events_of_its_key(
     assert started == [first.offset, last.offset]
 
 
+@pytest.mark.parametrize("is_blocking", [False, True])
+async def test_the_client_of_a_handler_is_no_operator(
+    tidings_node: StartNode, is_blocking: bool
+) -> None:
+    service = Service("worker")
+
+    @service.on
+    async def work(job: Job) -> None:
+        await asyncio.Event().wait()
+
+    @service.on
+    async def stop(add: Add, cx: Cx) -> int:
+        if is_blocking:
+            return (await asyncio.to_thread(cx.blocking_client.cancel_key, service, "a")).refused
+        return (await cx.client.cancel_key(service, "a")).refused
+
+    node = await tidings_node(service)
+    await node.publish(Job())
+    assert await node.ask(service, Add(key="b")) == 1
+    assert (await service.client.cancel_key(service, "a")).count == 1
+
+
 @pytest.mark.parametrize("key", [7, UUID(int=7)])
 async def test_a_key_can_be_given_as_the_value_of_its_field(
     tidings_node: StartNode, key: int | UUID

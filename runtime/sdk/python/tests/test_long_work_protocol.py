@@ -181,7 +181,7 @@ async def test_the_first_record_counts_and_a_handler_can_cancel_a_running_step()
 
     async with leasing_to(service) as leases:
         assert (await leases.handle(Add(), wants_reply=True))["reply"] == 7
-        assert tasks[0].cancelled() and list(leases.steps[0]) == ["a"]
+        assert tasks[0].cancelled() and leases.steps[0]["stray"]["abandoned"]
 
 
 async def test_a_batch_has_no_steps() -> None:

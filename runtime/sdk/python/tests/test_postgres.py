@@ -643,6 +643,24 @@ async def test_within_schedules_at_the_commit(
     assert await emitters(node) == {"async": 1, "blocking": 1}
 
 
+async def test_a_steps_timeout_extends_the_handlers(server: Server, sources: Sources) -> None:
+    calls = []
+
+    async def call(key: str) -> None:
+        calls.append(key)
+        await asyncio.sleep(2)
+
+    async def body(job: Job, cx: tidings.Cx) -> None:
+        await cx.step("slow", call, timeout=30)
+        await note(cx, "after")
+
+    service = services_of(sources, body, timeout=0.5)[0]
+    async with leasing_to(service) as leases:
+        # PostgreSQL has ended the first attempt's transaction.
+        kinds = [(await leases.handle(Job(), attempt=n))["outcome"] for n in (1, 2)]
+    assert (kinds, len(calls)) == (["unavailable", "ack"], 1)
+
+
 async def test_a_step_cannot_use_the_transaction_and_its_retry_rolls_back(
     server: Server, sources: Sources
 ) -> None:

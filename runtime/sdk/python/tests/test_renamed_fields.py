@@ -74,3 +74,27 @@ async def test_a_handler_that_renames_it_gets_no_event(tidings_node: StartNode):
     with pytest.raises(tidings.PlanError):
         await node.stop_services()
     assert charges == []
+
+
+class RenamedRequest(tidings.Request[int], topic="orders", type="order.v1", key=None):
+    cents: int
+    rebate: int = 0
+
+
+@pytest.mark.parametrize("place", ["alone", "second", "loser"])
+async def test_a_workflow_cannot_ask_with_it(place: str, tidings_node: StartNode):
+    shop, charges = Service("shop"), []
+
+    @shop.workflow
+    async def order(job: Job, wf: tidings.Workflow) -> None:
+        ask = wf.ask("charge", "billing", RenamedRequest(cents=1000, rebate=300))
+        if place == "second":
+            await wf.join(wf.sleep("nap", 1), ask)
+        elif place == "loser":
+            await wf.select("race", {"nobody": wf.ask_all("none", "billing", []), "ask": ask})
+        await ask
+
+    node = await tidings_node(billing(Old, charges), shop)
+    await node.publish(Job())
+    await node.advance(1)
+    assert charges == []

@@ -287,15 +287,18 @@ async def test_an_inner_outage_uses_no_attempt_of_the_enclosing_steps() -> None:
     assert shop.effects == ["mail", "ship"]
 
 
-async def test_no_step_follows_a_step_that_the_handler_has_cancelled() -> None:
-    cx: TestCx = TestCx()
+async def test_a_step_that_the_handler_has_cancelled_is_never_called_again() -> None:
     shop = Shop()
-    shipping = asyncio.create_task(shop.step(cx, "ship", 60))
-    await until(lambda: cx.step_calls("ship"))
-    shipping.cancel()
-    with pytest.raises(Suspended, match="`timeout` option"):
+
+    async def handle(cx: TestCx) -> TestCx:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(shop.step(cx, "ship", 60), 0.01)
         await shop.step(cx, "refund")
-    assert not shop.effects
+        return cx
+
+    first = await handle(TestCx())
+    second = await handle(TestCx(steps=first.steps))
+    assert (first.step_calls("ship"), second.step_calls("ship"), shop.effects) == (1, 0, ["refund"])
 
 
 async def test_no_step_acts_on_a_failed_read() -> None:

@@ -3,7 +3,17 @@
 import json
 from pathlib import Path
 
-from tidings import _protocol, _step_values, _steps, cx, join_key, maps, split_key, state
+from tidings import (
+    _protocol,
+    _step_spec,
+    _step_values,
+    _steps,
+    cx,
+    join_key,
+    maps,
+    split_key,
+    state,
+)
 from tidings._postgres import outbox
 
 VECTORS = json.loads((Path(__file__).parents[2] / "vectors.json").read_text())
@@ -33,7 +43,7 @@ def test_limits_match_the_shared_vectors() -> None:
         "ENTRY_NAME_BYTES_MAX": maps._NAME_BYTES_MAX,
         "TIMER_NAME_BYTES_MAX": cx._TIMER_NAME_BYTES_MAX,
         "TICKET_GROUPS_MAX": cx._TICKET_SERVICES_MAX,
-        "STEP_NAME_BYTES_MAX": _steps._NAME_BYTES_MAX,
+        "STEP_NAME_BYTES_MAX": _step_spec._NAME_BYTES_MAX,
         "STEP_RESULT_BYTES_MAX": _step_values._RESULT_BYTES_MAX,
         "EVENT_STEPS_MAX": _steps._STEPS_MAX,
     }

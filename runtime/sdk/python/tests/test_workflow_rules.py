@@ -25,7 +25,7 @@ from tidings import (
     Workflow,
 )
 from tidings._protocol import token_of
-from tidings._workflow import replay
+from tidings._workflow import replay, steps
 from tidings.testing import TestCx
 
 # The coroutines that a test forgets on purpose.
@@ -57,6 +57,8 @@ async def perform(wf: Workflow[int], op: str) -> object:
         "emit": lambda: wf.emit(name, Done()),
         "uuid": lambda: wf.uuid(name),
         "patched": lambda: wf.patched(name),
+        "deprecated": lambda: wf.deprecate_patch(name),
+        "added": lambda: wf.step(name, slow, added=True),
         "continue": lambda: wf.continue_as_new(Start()),
     }
     result = await (operations[verb]() if verb in operations else wf.step(name, slow))
@@ -180,7 +182,9 @@ async def delete_and_change(wf: Workflow[int]) -> None:
         (lambda wf: asyncio.gather(wf.sleep("a", 1), wf.step("b", slow)), "overlaps the step"),
         (lambda wf: asyncio.gather(wf.step("b", slow), wf.sleep("a", 1)), "overlaps the step"),
         (
-            lambda wf: asyncio.gather(wf.once("b", lambda cx: slow("")), wf.sleep("a", 1)),
+            lambda wf: asyncio.gather(
+                wf.once("b", lambda cx: asyncio.sleep(0.05)), wf.sleep("a", 1)
+            ),
             "the once",
         ),
         (lambda wf: wf.step("a", lambda key: wf.sleep("b", 1)), "inside the step 'a'"),
@@ -194,7 +198,11 @@ async def delete_and_change(wf: Workflow[int]) -> None:
         (lambda wf: wf.step("a", 1), "lambda key:"),
         (lambda wf: wf.receive("a", Job, timeout=-1), "until="),
         (delete_and_change, "the same commit deletes"),
-        (forgetting(lambda wf: wf.sleep("a", 1), "charge"), "never awaited"),
+        (lambda wf: wf.sleep("a", 1) and wf.step("charge", slow), "never awaited"),
+        (forgetting(lambda wf: wf.sleep("a", 1), ""), "never awaited"),
+        (lambda wf: wf.select("a", {}), "no branches"),
+        (lambda wf: wf.join(asyncio.get_running_loop().create_future()), "child workflow"),
+        (lambda wf: wf.join(*(wf.sleep(str(n), 1) for n in range(65))), "up to 64"),
         (forgetting(lambda wf: wf.emit("a", Done()), ""), "never awaited"),
         (forgetting(lambda wf: wf.step("a", slow), "sleep"), "await wf.step"),
         (lambda wf: wf.receive("a", Other), "add Other to"),
@@ -223,9 +231,11 @@ async def test_a_broken_rule_pauses_the_run_until_it_is_fixed(broken: Body, erro
 @pytest.mark.parametrize(
     ("deployed", "error"),
     [
-        (script("a sleep:other"), "the new sleep 'other', but .* wf.patched"),
-        (script("a"), "its end, but .* wf.patched"),
-        (script("a continue"), "continue_as_new, but .* wf.patched"),
+        (script("a sleep:other"), "the new sleep 'other' .* the open sleep 'sleep'.* `patched`"),
+        (script("a"), "would end, but .* `patched`"),
+        (script("a continue"), "continue as new, but .* `patched`"),
+        (script("renamed sleep"), "new step 'renamed' .* recorded step 'a'.*`added=True`"),
+        (script("a emit sleep"), "'emit' would run, but .* the open sleep"),
         (script("a receive:sleep"), "recorded as `sleep`"),
         (script("once:a sleep"), "recorded as `step`"),
         (lambda wf: wf.step("a", slow, returns=int), "does not match its type"),
@@ -234,8 +244,8 @@ async def test_a_broken_rule_pauses_the_run_until_it_is_fixed(broken: Body, erro
 async def test_an_incompatible_deploy_pauses_the_run(deployed: Body, error: str) -> None:
     key = await started(script("a sleep b"))
     key.body = deployed
-    assert re.match(f"step_failed: the run 'r1' .*{error}", await key.advance(DAY))
-    key.body = script("new sleep b a")
+    assert re.match(f"diverged: the run 'r1' .*{error}", await key.advance(DAY))
+    key.body = script("added:new sleep b a")
     await key.resume()
     assert (key.calls, key.results) == (["a", "new", "b"], {"r1": []})
 
@@ -257,9 +267,245 @@ async def test_patched_is_false_only_where_a_run_has_passed() -> None:
     key = await started(script("sleep a b"))
     key.probe.fail("b", 1, None, None)
     assert (await key.advance(DAY)).startswith("retry")
-    key.body = script("patched:1 sleep patched:2 a patched:3 b sleep:again")
+    key.body = script("patched:1 sleep patched:2 a patched:3 b patched:4 sleep:again")
     await key.advance(DAY)
-    assert key.results == {"r1": [False, False, True]}
+    assert key.results == {"r1": [False, False, False, True]}
+
+
+@pytest.mark.parametrize(
+    ("first", "then", "outcome"),
+    [
+        ("patched:p", "deprecated:p", "ack"),
+        ("deprecated:p", "", "ack"),
+        ("deprecated:p", "patched:p", "ack"),
+        ("patched:p", "", "diverged: .* the recorded patch 'p'"),
+        ("patched:p new", "old", "diverged: .* the recorded patch 'p'; deploy code"),
+        ("", "deprecated:p", "diverged: .* takes its old branch"),
+    ],
+)
+async def test_a_patch_is_retired_in_two_deploys(first: str, then: str, outcome: str) -> None:
+    key = await started(script(f"{first} sleep"))
+    key.body = script(f"{then} sleep")
+    assert re.match(outcome, await key.advance(DAY))
+
+
+async def test_a_run_in_the_old_branch_rejects_a_deprecated_patch() -> None:
+    key = await started(script("sleep:1"))
+    key.body = script("patched:p sleep:1 sleep:2")
+    await key.advance(DAY)
+    key.body = script("deprecated:p sleep:1 sleep:2")
+    assert re.match("diverged: .* takes its old branch", await key.advance(DAY))
+
+
+@pytest.mark.parametrize(
+    ("deployed", "calls"), [("x b c", ""), ("a b x c", ""), ("b c x", "cx"), ("b a c", "c")]
+)
+async def test_a_new_step_waits_for_the_steps_of_a_failed_attempt(
+    deployed: str, calls: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(steps, "_REACH_TIME", 0.01)
+    key = FakeKey(script("a b y c"))
+    key.probe.fail("c", 1, None, None)
+    await key.start()
+    key.body = script(deployed)
+    assert (await key.resume()).startswith("ack" if calls else "diverged")
+    assert key.calls == sorted([*"abyc", *calls], key="abycx".index)
+
+
+async def test_a_renamed_winner_does_not_lose_its_race(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(steps, "_REACH_TIME", 0.01)
+    fast = "a"
+
+    async def body(wf: Workflow[int]) -> None:
+        racers = [
+            wf.step(fast, lambda key: "a"),
+            wf.step("b", lambda key: asyncio.sleep(0.05, "b")),
+        ]
+        tasks = [asyncio.create_task(racer) for racer in racers]
+        await wf.step(f"book {await next(asyncio.as_completed(tasks))}", slow)
+        await asyncio.gather(*tasks)
+        raise ConnectionError
+
+    key = FakeKey(body)
+    await key.start()
+    fast = "renamed"
+    assert re.match("diverged: .*'renamed'", await key.resume())
+    assert key.calls == ["a", "b", "book a"]
+
+
+async def test_an_added_steps_inner_steps_never_pause_a_retry() -> None:
+    async def body(wf: Workflow[int]) -> None:
+        await wf.step("outer", lambda key: wf.step("inner", slow), added=True)
+        if key.n_activations == 1:
+            raise ConnectionError
+        await wf.step("next", slow)
+
+    key = FakeKey(body)
+    await key.start()
+    assert await key.resume() == "ack"
+
+
+async def test_an_abandoned_steps_inner_steps_never_pause_a_retry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(steps, "_REACH_TIME", 0.01)
+
+    async def outer(wf: Workflow[int]) -> None:
+        await wf.step("inner", slow)
+        await asyncio.sleep(60)
+
+    async def body(wf: Workflow[int]) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(wf.step("outer", lambda key: outer(wf)), 0.1)
+        await wf.uuid("id")
+        if key.n_activations == 1:
+            raise ConnectionError
+        await wf.step("late", slow)
+
+    key = FakeKey(body)
+    await key.start()
+    assert (await key.resume(), key.calls) == ("ack", ["outer", "inner", "id", "late"])
+
+
+async def test_a_step_that_a_failure_held_back_never_pauses_a_retry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(steps, "_REACH_TIME", 0.01)
+
+    async def outer(wf: Workflow[int]) -> None:
+        await asyncio.sleep(0.2)
+        await wf.step("inner", slow)
+
+    async def branch(wf: Workflow[int]) -> None:
+        await wf.step("first", lambda key: asyncio.sleep(0.05))
+        await wf.step("second", slow)
+
+    async def body(wf: Workflow[int]) -> None:
+        flaky, nested = wf.step("flaky", slow), wf.step("outer", lambda key: outer(wf))
+        await asyncio.gather(nested, branch(wf), flaky)
+
+    key = FakeKey(body)
+    key.probe.fail("flaky", 1, None, None)
+    assert (await key.start()).startswith("retry") and "second" not in key.calls
+    assert (await key.resume(), key.calls.count("second")) == ("ack", 1)
+
+
+async def test_an_async_once_finishes_before_the_steps_beside_it() -> None:
+    orders: list[list[str]] = []
+
+    async def body(wf: Workflow[int]) -> None:
+        once = wf.once("once", lambda cx: asyncio.sleep(0.05, "once"))
+        tasks = [*map(asyncio.create_task, [once, wf.step("step", lambda key: "step")])]
+        orders.append([await finished for finished in asyncio.as_completed(tasks)])
+        await wf.sleep("nap", 1)
+
+    key = FakeKey(body)
+    key.probe.must_crash = True
+    await key.start()
+    await key.advance(1)
+    assert key.results and all(order == ["once", "step"] for order in orders)
+
+
+async def test_a_select_of_steps_returns_in_the_finish_order() -> None:
+    orders: list[list[object]] = []
+
+    async def slow_to_stop(key: str) -> None:
+        try:
+            await asyncio.sleep(60)
+        finally:
+            await asyncio.sleep(0.3)
+
+    async def body(wf: Workflow[int]) -> None:
+        race = wf.select("race", {"a": wf.step("a", slow), "b": wf.step("b", slow_to_stop)})
+        other = wf.step("other", lambda key: asyncio.sleep(0.1))
+        tasks = [asyncio.create_task(race), asyncio.create_task(other)]
+        orders.append([await finished for finished in asyncio.as_completed(tasks)])
+        await wf.sleep("nap", 1)
+
+    key = await started(body)
+    await key.advance(1)
+    assert key.results and orders == [[tidings.Selected("a", None), None]] * 2
+
+
+@pytest.mark.parametrize("way", ["join", "select"])
+async def test_a_join_or_select_of_only_steps_can_be_dropped(way: str) -> None:
+    async def body(wf: Workflow[int]) -> None:
+        a, b = (wf.step(name, lambda key: asyncio.sleep(60)) for name in "ab")
+        both = wf.join(a, b) if way == "join" else wf.select("race", {"a": a, "b": b})
+        try:
+            await asyncio.wait_for(both, 0.1)
+        except TimeoutError:
+            await script("late sleep")(wf)
+
+    key = await started(body)
+    await key.advance(DAY)
+    assert (key.calls, key.results) == (["a", "b", "late"], {"r1": None})
+
+
+async def test_a_losers_failure_never_crosses_a_replayed_wait() -> None:
+    orders: list[list[str]] = []
+
+    async def body(wf: Workflow[int]) -> None:
+        async def branch(name: str) -> None:
+            with suppress(StepFailed):
+                await wf.step(name, slow)
+            order.append(name)
+
+        order: list[str] = []
+        racers = [asyncio.create_task(branch(name)) for name in ("loser", "winner")]
+        await asyncio.wait(racers, return_when=asyncio.FIRST_COMPLETED)
+        await wf.sleep("first", 1)
+        await branch("next")
+        orders.append(order.copy())
+        await wf.sleep("second", 1)
+
+    key = FakeKey(body)
+    key.refuse("loser")
+    await key.start()
+    await key.advance(2)
+    assert key.results and orders == [["winner", "loser", "next"]] * 2
+
+
+async def test_a_wait_never_skips_a_siblings_compensation() -> None:
+    async def body(wf: Workflow[int]) -> None:
+        with suppress(StepFailed):
+            await asyncio.gather(script("a", undo="undo:x")(wf), script("b", undo="undo:y")(wf))
+        await wf.sleep("nap", 1)
+
+    key = FakeKey(body)
+    key.refuse("a", "b")
+    await key.start()
+    await key.advance(1)
+    assert (key.calls, key.results) == (["a", "b", "x", "y"], {"r1": None})
+
+
+async def test_a_handle_can_be_the_coroutine_of_several_tasks() -> None:
+    async def body(wf: Workflow[int]) -> object:
+        ask = wf.ask("one", "parts", Add())
+        return [await asyncio.create_task(ask), await asyncio.create_task(ask)]
+
+    key = await started(body)
+    await key.answer(7)
+    assert key.results == {"r1": [7, 7]}
+
+
+async def test_each_once_counts_its_events() -> None:
+    def emit_two(cx: Cx[int]) -> None:
+        cx.emit(Done())
+        cx.emit(Done())
+
+    async def body(wf: Workflow[int]) -> None:
+        await wf.once("two", emit_two)
+        await script("a once emit")(wf)
+
+    [turn] = (await started(body)).turns
+    counts = [(record["name"], record.get("n_emitted")) for record in turn["records"]]
+    assert counts == [("two", 2), ("a", None), ("once", None), ("emit", 1)]
+
+
+async def test_a_thousand_steps_need_a_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tidings._steps._STEPS_MAX", 2)
+    assert re.match("step_failed: .*add a wait", await FakeKey(script("a b c")).start())
 
 
 async def test_unreached_steps_join_the_journal() -> None:
@@ -334,6 +580,27 @@ async def test_an_ask_returns_replies_and_failures() -> None:
     assert [it["timeout_ms"] for it in key.asks] == [90 * DAY * 1000, 5000]
 
 
+@pytest.mark.parametrize("is_selected", [False, True])
+async def test_an_ask_that_is_cancelled_before_it_began_is_never_sent(is_selected: bool) -> None:
+    async def body(wf: Workflow[int]) -> object:
+        ask = wf.ask("one", "parts", Add())
+        if is_selected:
+            with suppress(StepCancelled):
+                await wf.select("race", {"ask": ask, "nap": wf.sleep("nap", 1)})
+        await ask.cancel()
+        await wf.sleep("pause", 1)
+        try:
+            return await ask
+        except AskFailed as failed:
+            return failed.outcome
+
+    key = FakeKey(body)
+    key.is_cancelling = is_selected
+    await key.start()
+    await key.advance(1)
+    assert (key.asks, key.results) == ([], {"r1": "cancelled"})
+
+
 async def test_reordered_requests_never_get_each_others_replies() -> None:
     keys = ["x", "y"]
 
@@ -346,7 +613,7 @@ async def test_reordered_requests_never_get_each_others_replies() -> None:
     key = await started(body)
     for waking in (key.answer(1, 2), key.advance(1)):
         keys.reverse()
-        assert re.match("step_failed: .*sort", await waking)
+        assert re.match("diverged: .*sort", await waking)
         keys.reverse()
         await key.resume()
     assert key.results == {"r1": {"x": 1, "y": 2}}
@@ -402,7 +669,7 @@ async def test_a_backlog_of_signals_drains_in_several_commits() -> None:
 @pytest.mark.parametrize("wait", ["sleep", "receive"])
 async def test_a_cancellation_is_raised_once_at_the_open_wait(wait: str) -> None:
     key = await started(script(f"a {wait} b"))
-    key.body = script(f"new a {wait} b", undo="undo sleep:grace mail")
+    key.body = script(f"added:new a {wait} b", undo="undo sleep:grace mail")
     key.probe.must_crash = True
     await key.cancel()
     assert (key.calls, key.results) == (["a", "new", "undo"], {})

@@ -58,6 +58,7 @@ from .failure import (
     StepFailed,
     Suspended,
 )
+from .handle import AskHandle, Handle, Selected
 from .instance import Instance, lifespan, run, serve
 from .key import Key, join_key, split_key
 from .maps import BlockingKeyMap, BlockingMapReader, KeyMap, Map, MapReader, StateWithEntries
@@ -68,7 +69,7 @@ from .service import Service
 from .settings import VERSION
 from .supervision import Resource
 from .ticket import Ticket
-from .workflow import BlockingWorkflow, Workflow
+from .workflow import BlockingWorkflow, Waits, Workflow, WorkflowStepOptions
 
 __version__ = VERSION
 
@@ -83,6 +84,7 @@ __all__ = [
     "AskError",
     "AskExpired",
     "AskFailed",
+    "AskHandle",
     "AskTimeout",
     "AskedByHandler",
     "AsyncClient",
@@ -102,6 +104,7 @@ __all__ = [
     "Event",
     "Fatal",
     "FinalError",
+    "Handle",
     "IdInUse",
     "Instance",
     "Interrupted",
@@ -131,6 +134,7 @@ __all__ = [
     "RunStatus",
     "RunTimeout",
     "Scheduled",
+    "Selected",
     "Service",
     "ServiceError",
     "Skip",
@@ -147,7 +151,9 @@ __all__ = [
     "TransactionError",
     "Unavailable",
     "UnreadableState",
+    "Waits",
     "Workflow",
+    "WorkflowStepOptions",
     "add_event_fields",
     "join_key",
     "lifespan",

@@ -25,6 +25,7 @@ from ._wire import Grant, Outcome, OutcomeKind, Receipt, Report, Running
 from .cx import Scope
 from .errors import Refused, Unavailable
 from .event import Event
+from .failure import Fenced, Unstorable
 
 log = logging.getLogger("tidings")
 
@@ -252,6 +253,7 @@ class Attempts:
                 if len(outcomes) == 1:
                     token = outcomes[0].token
                     self._log_refusal(token, str(refused))
+                    await self._keep_last_step(outcomes[0])
                     # A proxy's limit, whose response has no code, may be raised in time.
                     is_too_large = refused.status == 413 and refused.code
                     kind: OutcomeKind = "unstorable" if is_too_large else "retry"
@@ -260,6 +262,14 @@ class Attempts:
         middle = len(outcomes) // 2
         has_dropped = await self._send(Report(outcomes[:middle]), post)
         return await self._send(Report(outcomes[middle:]), post) or has_dropped
+
+    async def _keep_last_step(self, rejected: Outcome) -> None:
+        """Otherwise each retry would call that step again."""
+        if rejected.turn and (step := rejected.turn.last_step):
+            for run in self.runs.copy():
+                for delivery in (it for it in run.deliveries if it.token == rejected.token):
+                    with suppress(Fenced, Unstorable):
+                        await run.step_log(delivery).record(step)
 
     def _give_up(self, report: Report, refused: Refused) -> None:
         if not refused.code:

@@ -22,7 +22,7 @@ from ._isolation import isolate
 from ._protocol import TIMER_TYPE, EndedAsk, is_tombstone, payload_of
 from ._row import Row
 from ._steps import Host, Steps
-from ._stragglers import Stragglers
+from ._stragglers import CLEAN_UP, Stragglers
 from ._threads import HandlerThreads
 from ._transport import warn_once
 from ._wire import Delivery, Outcome, OutcomeKind
@@ -31,6 +31,7 @@ from .cx import Batch, Cx, Item, Scope
 from .errors import Unavailable, UnreadableState
 from .event import Timer
 from .failure import (
+    Diverged,
     Fatal,
     Fenced,
     FinalError,
@@ -141,7 +142,7 @@ class Caller:
                 if cx._is_ticket_forgotten():
                     raise Unstorable(f"{_FORGOTTEN_TICKET}; return the ticket, or a reply")
             if cx._steps:
-                cx._steps.check_awaited()
+                await cx._steps.finish()
                 cx._ack.unreached_steps = cx._steps.unreached() or None
             elif delivery.has_steps:
                 cx._ack.steps_unopened = True
@@ -155,9 +156,7 @@ class Caller:
                 return outcome_of(error, delivery, scope)
             return _outcome_of_failed_read(cx) or outcome_of(error, delivery, scope)
         finally:
-            cx._has_ended = True
-            if cx._steps:
-                cx._steps.end()
+            cx._end()
 
     async def _call_workflow(self, handler: Handler, cx: Cx, row: Row | None) -> Outcome:
         delivery, scope = cx._delivery, cx._scope
@@ -173,22 +172,24 @@ class Caller:
                 call.check_hooks(error)
             else:
                 call.check_hooks(None)
+            if cx._failed_read:
+                raise cx._failed_read
             if state_type:
                 _store_state(state_type, before, cx)
-            return _outcome_of_failed_read(cx) or call.outcome()
+            return call.outcome()
         except (Exception, CancelledError) as error:
             if cx._steps:
+                await cx._steps.records.salvage(CLEAN_UP if is_cancelling() else None)
                 _renew_attempts(handler, delivery, cx._steps)
             if isinstance(error, CancelledError) and is_cancelling():
                 return outcome_of(error, delivery, scope)
             # `unstorable` would open the circuit breaker, which retries runs instead of pausing.
             if isinstance(error, StepFailed | Unstorable):
-                return _step_failed(error, delivery, scope)
+                kind: OutcomeKind = "diverged" if isinstance(error, Diverged) else "step_failed"
+                return _paused(error, delivery, scope, kind)
             return _outcome_of_failed_read(cx) or outcome_of(error, delivery, scope)
         finally:
-            cx._has_ended = True
-            if cx._steps:
-                cx._steps.end()
+            cx._end()
 
     async def _call_batch(
         self, handler: Handler, deliveries: list[Delivery], scope: Scope, host: Host | None
@@ -447,6 +448,7 @@ async def _fail_with_steps(error: BaseException, handler: Handler, cx: Cx, steps
     attempt, delivery, scope = steps.attempt, cx._delivery, cx._scope
     try:
         await attempt.drain()
+        await steps.records.salvage(CLEAN_UP if is_cancelling() else None)
     finally:
         _renew_attempts(handler, delivery, steps)
     if isinstance(error, CancelledError) and attempt.is_over and is_cancelling():
@@ -456,18 +458,18 @@ async def _fail_with_steps(error: BaseException, handler: Handler, cx: Cx, steps
     error = unwrap(error) if attempt.suspension is None else attempt.suspension
     if not steps.is_unhandled(error):
         return outcome_of(error, delivery, scope)
-    return _step_failed(error, delivery, scope)
+    return _paused(error, delivery, scope, "step_failed")
 
 
-def _step_failed(error: BaseException, delivery: Delivery, scope: Scope) -> Outcome:
+def _paused(error: BaseException, delivery: Delivery, scope: Scope, kind: OutcomeKind) -> Outcome:
     if scope.on_error:
         scope.on_error(error)
-    return failed(delivery, scope, "step_failed", describe(error), error)
+    return failed(delivery, scope, kind, describe(error), error)
 
 
 def _renew_attempts(handler: Handler, delivery: Delivery, steps: Steps) -> None:
     """After a new record, the node counts this attempt as the first."""
-    if steps.has_recorded and handler.options.get("retry", Retry()).attempts != 1:
+    if steps.records.has_recorded and handler.options.get("retry", Retry()).attempts != 1:
         delivery.is_last_attempt = False
 
 

@@ -21,6 +21,7 @@ _ENDINGS: dict[OutcomeKind, str] = {
     "unavailable": "again",
     "timeout": "again",
     "unreadable_state": "again",
+    "diverged": "again",
     "dead_letter": "dead",
     "step_failed": "dead",
     "undecodable": "dead",

@@ -44,11 +44,6 @@ class EndedAsk(Struct):
     late: Late | None = None
 
 
-class StartedStep(Struct, gc=False):
-    name: str
-    started_ms: int
-
-
 def payload_of(event: Delivery | StoredEvent) -> bytes:
     return bytes(event.data) if event.data_base64 is None else b64decode(event.data_base64)
 
@@ -67,6 +62,10 @@ def token_of(text: str) -> str:
 
 def is_finished(step: Step) -> bool:
     return step.state not in ("running", "retrying")
+
+
+def end_of(step: Step) -> int:
+    return step.started_ms + step.duration_ms
 
 
 def flag_nulls(outcome: Outcome) -> None:

@@ -15,12 +15,12 @@ from . import _tracing
 from ._call import Caller, failed, released, timed_out
 from ._postgres.inbox import Inbox, InboxCall
 from ._process import Process
-from ._protocol import TIMER_TYPE, StartedStep, flag_nulls, payload_of
+from ._protocol import TIMER_TYPE, flag_nulls, payload_of
 from ._row import Row
 from ._step_log import LeasedStepLog
-from ._steps import StepLog
+from ._step_records import StepLog
 from ._stragglers import CLEAN_UP, HOLD_MAX, waits_for_pool
-from ._wire import Delivery, Outcome, Progress, Running
+from ._wire import Delivery, Outcome, Progress, Running, Step
 from .cx import Scope
 from .plan import Handler
 
@@ -71,6 +71,7 @@ class Run:
     # Few runs need these, so the others do not pay for setting them.
     has_timed_out = False
     was_told_to_stop = False
+    has_called_workflow = False
     # The call goes on after its timeout, so the node should replace its worker.
     is_overdue = False
     _is_interrupted = False
@@ -78,6 +79,7 @@ class Run:
     _fenced: frozenset[str] = frozenset()
     _slots: tuple[Slot, ...] = ()
     _timer: asyncio.TimerHandle | None = None
+    _inbox_call: InboxCall | None = None
 
     def __init__(
         self, deliveries: list[Delivery], scope: Scope, expires_at: float, owner: Owner
@@ -86,7 +88,7 @@ class Run:
         self.granted_at = monotonic()
         self.running: list[Delivery] = []
         self.progress: Progress | None = None
-        self.step: StartedStep | None = None
+        self.step: Step | None = None
         self._scope = scope
         self._owner = owner
         self._caller = owner.caller
@@ -119,8 +121,19 @@ class Run:
     @property
     def last_request_at(self) -> float:
         """A request of the running call that has no response by then leaves it time to end."""
-        deadline = self._deadline - (_INBOX_MARGIN if self._owner.inbox else 0)
-        return deadline - min(self._timeout / 10, CLEAN_UP)
+        return self._deadline - (_INBOX_MARGIN if self._owner.inbox else 0) - self._time_to_end
+
+    @property
+    def _time_to_end(self) -> float:
+        return min(self._timeout / 10, CLEAN_UP)
+
+    def extend_deadline(self, deadline: float) -> None:
+        """Gives the running call time for a step's timeout, or for a replayed timer."""
+        deadline += self._time_to_end
+        if self._inbox_call:
+            self._inbox_call.extend(deadline)
+        elif not (self._is_interrupted or self.has_timed_out):
+            self._deadline = max(self._deadline, deadline)
 
     def step_log(self, delivery: Delivery) -> StepLog:
         return LeasedStepLog(self, delivery.token, self._caller, self._owner.process)
@@ -255,9 +268,10 @@ class Run:
                         outcomes = [_without_handler(first, scope)]
                     elif inbox := owner.inbox:
                         handle = partial(caller.call, handler, host=self)
-                        outcomes = await InboxCall(
+                        self._inbox_call = InboxCall(
                             inbox, handle, deliveries, scope, handler.timeout, self._follow_inbox
-                        ).run()
+                        )
+                        outcomes = await self._inbox_call.run()
                     elif handler.is_batch:
                         outcomes = await caller.call(handler, deliveries, scope, self._row, self)
                     else:
@@ -277,6 +291,7 @@ class Run:
                 for slot in self._slots:
                     if owner.slow_runs.get(slot) is self:
                         del owner.slow_runs[slot]
+            self._inbox_call = None
             self.release_unstarted()
             if self._is_interrupted or self.has_timed_out:
                 self._end_interrupted(cancellation=sys.exception())
@@ -305,6 +320,7 @@ class Run:
             self._call_began, self._deadline = now, now + self._timeout
             self.running = deliveries
             self.progress = self.step = None
+            self.has_called_workflow = False
             if self._journal:
                 for delivery in deliveries:
                     self._journal.start(self._scope.service, self._number, delivery)
@@ -324,7 +340,10 @@ class Run:
             failed_key = None
             for index, delivery in enumerate(deliveries):
                 outcome = released(delivery) if delivery.key == failed_key else outcomes[index]
-                outcome.duration_us = duration_us
+                # A workflow's release with a duration says that its function may have had effects.
+                is_untouched = delivery.activation and not self.has_called_workflow
+                if not (is_untouched and outcome.outcome == "release"):
+                    outcome.duration_us = duration_us
                 if outcome.outcome not in ("ack", "skip") and delivery.key:
                     failed_key = delivery.key
                 if self._journal:

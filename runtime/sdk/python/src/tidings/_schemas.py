@@ -64,8 +64,10 @@ class Schemas(ABC):
             return
         for outcome in outcomes:
             requests = [request for ask in outcome.asks or () for request in ask.requests]
-            if outcome.turn and outcome.turn.wait:
-                requests += outcome.turn.wait.requests
+            if turn := outcome.turn:
+                losers = [wait for record in turn.records for wait in record.losers or ()]
+                for wait in filter(None, [turn.wait, *turn.other_waits, *losers]):
+                    requests += wait.requests
             for encoded in [*(outcome.emit or ()), *requests]:
                 event = msgspec.json.decode(encoded, type=_TypeOnTopic)
                 self._check(event.topic, event.type)

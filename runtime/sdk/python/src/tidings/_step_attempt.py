@@ -17,11 +17,10 @@ from time import monotonic
 from typing import Any, NoReturn, Self
 
 from . import _tracing
+from ._step_gate import Gate
 from ._step_policy import most_urgent
+from ._wire import Step
 from .failure import Interrupted, Suspended, describe
-
-# Enough turns of the event loop to start or cancel a few levels of nested tasks.
-_YIELD_TURNS = 8
 
 
 @dataclass(slots=True, eq=False)
@@ -43,7 +42,20 @@ class Frame:
     is_suspended: bool = False
     # Its failure is raised before those of its siblings, which handler code may never see.
     fails_first: bool = False
+    # Its call has begun in this attempt.
+    has_begun: bool = False
+    # The rank of that call in the finish order.
+    position: int | None = None
+    # It has a final outcome, which handler code has yet to get.
+    has_result: bool = False
+    # Its record, if handler code has dropped its call, in this attempt or an earlier one.
+    abandoned: Step | None = None
+    # The uncommitted record of a call that is running or has ended.
+    unsaved: Step | None = None
     task: asyncio.Task[Any] | None = None
+    # How often the task had been cancelled, and whether anything awaited it, at the step's start.
+    n_cancellations: int = 0
+    was_awaited: bool = False
     _token: "Token[Frame | None]" = field(init=False)
 
     def __enter__(self) -> Self:
@@ -51,6 +63,8 @@ class Frame:
         self.task = current_task()
         if self.task:
             self.attempt.tasks.append(self.task)
+            self.n_cancellations = self.task.cancelling()
+            self.was_awaited = self.is_awaited and not self.attempt.is_handler(self.task)
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
@@ -68,6 +82,15 @@ class Frame:
     @property
     def is_overdue(self) -> bool:
         return any(monotonic() >= it.deadline for it in self.lineage)
+
+    @property
+    def is_being_cancelled(self) -> bool:
+        return self.task is not None and self.task.cancelling() > self.n_cancellations
+
+    @property
+    def is_awaited(self) -> bool:
+        """asyncio has no public way to tell. Without this attribute, a race is an error."""
+        return bool(getattr(self.task, "_callbacks", None))
 
     def can_wait_for(self, other: "Frame") -> bool:
         """A step in a plain thread may be nested in the other step, so a wait could deadlock."""
@@ -93,6 +116,8 @@ class Attempt:
         self._has_cancelled_handler = False
         self._is_interrupted = is_interrupted
         self._lock = threading.RLock()
+        self._gates: dict[asyncio.AbstractEventLoop, Gate] = {}
+        self._has_other_tasks = False
         self._frames: set[Frame] = set()
         self._busy: set[Frame] = set()
         # The steps that wait to raise `StepFailed`, in the order in which they will.
@@ -116,11 +141,40 @@ class Attempt:
             return list(self._frames)
 
     @property
+    def outermost(self) -> list[Frame]:
+        """The outermost steps that are still running."""
+        with self._lock:
+            return [it for it in self._busy if not it.parents]
+
+    @property
     def unawaited(self) -> list[str]:
         """The outermost steps that are still running, and that nobody has cancelled."""
-        with self._lock:
-            outermost = [it for it in self._busy if not it.parents]
-        return sorted(it.name for it in outermost if not (it.task and it.task.cancelling()))
+        return sorted(it.name for it in self.outermost if not it.is_being_cancelled)
+
+    @property
+    def gate(self) -> Gate | None:
+        """A thread has none, because nothing tells when other threads are idle."""
+        loop = running_loop()
+        if loop and loop not in self._gates:
+            self._gates[loop] = Gate(loop)
+        return self._gates[loop] if loop else None
+
+    def is_only(self, frame: Frame | None) -> bool:
+        """Whether no step is active except this one and those around it."""
+        return len(self._frames) == (len(frame.parents) + 1 if frame else 0)
+
+    def is_sequential(self, frame: Frame | None, guess: bool = True) -> bool:
+        """Whether neither another step nor other handler code could run now."""
+        gate = self.gate
+        if gate is None:
+            return True
+        self._has_other_tasks |= current_task() is not self._handler
+        return self.is_only(frame) and gate.is_quiet(guess and not self._has_other_tasks)
+
+    async def idle(self, frame: Frame | None = None) -> None:
+        """Lets other handler code run as far as it can, with all results that are ready."""
+        if not self.is_sequential(frame) and (gate := self.gate):
+            await gate.idle()
 
     def is_handler(self, task: asyncio.Task[Any] | None) -> bool:
         return task is self._handler
@@ -190,7 +244,7 @@ class Attempt:
             with self._waiting(frame):
                 while True:
                     await self.wait_until(is_next)
-                    await yield_to_siblings()
+                    await self.idle(frame)
                     if is_next():
                         return
         finally:
@@ -200,6 +254,7 @@ class Attempt:
     async def drain(self) -> None:
         """Lets the running steps finish after the handler has failed. Runs in its task."""
         self.is_unwinding = True
+        self.notify()
         if self._handler and self._has_cancelled_handler:
             self._has_cancelled_handler = False
             self._handler.uncancel()
@@ -213,24 +268,31 @@ class Attempt:
             if task.get_loop() is running_loop():
                 task.cancel()
 
-    async def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Blocks outside an event loop. Raises `Interrupted` once the attempt is over."""
-        loop = running_loop()
+    async def wait_until(self, condition: Callable[[], bool], timeout: float = math.inf) -> bool:
+        """Returns whether the condition was met in time, and blocks outside an event loop.
+
+        Raises `Interrupted` once the attempt is over.
+        """
+        loop, deadline = running_loop(), monotonic() + timeout
         while True:
             event = asyncio.Event() if loop else threading.Event()
             wake = partial(loop.call_soon_threadsafe, event.set) if loop else event.set
             with self._lock:
                 if self.is_over:
                     raise Interrupted
-                if condition():
-                    return
+                if (is_met := condition()) or monotonic() >= deadline:
+                    return is_met
                 self._waiters[wake] = condition
+            time_left = None if deadline == math.inf else deadline - monotonic()
+            timer = loop.call_later(time_left, event.set) if loop and time_left else None
             try:
                 if isinstance(event, asyncio.Event):
                     await event.wait()
                 else:
-                    event.wait()
+                    event.wait(time_left)
             finally:
+                if timer:
+                    timer.cancel()
                 with self._lock:
                     self._waiters.pop(wake, None)
 
@@ -273,12 +335,6 @@ class Attempt:
         if self._handler and not self.is_unwinding:
             self.is_unwinding = self._has_cancelled_handler = True
             self._handler.cancel()
-
-
-async def yield_to_siblings() -> None:
-    if running_loop():
-        for _ in range(_YIELD_TURNS):
-            await asyncio.sleep(0)
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:

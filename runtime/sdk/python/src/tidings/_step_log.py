@@ -10,7 +10,7 @@ import msgspec
 from ._call import Caller
 from ._process import Process
 from ._protocol import STALE_TOKEN
-from ._steps import unrecordable
+from ._step_spec import unrecordable
 from ._transport import Body
 from ._wire import (
     ClientHead,
@@ -81,7 +81,9 @@ class LeasedStepLog:
             request.from_step = page.next_step
 
     async def record(self, step: Step) -> Step | None:
-        request = RecordStepRequest(self._token, step)
+        # The node derives these fields from `abandoned`.
+        new = msgspec.structs.replace(step, state="succeeded", error=None)
+        request = RecordStepRequest(self._token, new if step.abandoned else step)
         try:
             return (await self._request("record_step", "steps", request, RecordedStep)).step
         except Unstorable as error:

@@ -138,10 +138,21 @@ def cancelled(record: Step, earlier: Step | None) -> Step:
     return replace(record, state="cancelled", error=error, calls=calls, outcome_unknown=True)
 
 
+def abandoned(running: Step) -> Step:
+    """The record of a call that handler code has dropped, and that must not run again."""
+    error = "the handler abandoned the step"
+    return replace(running, state="failed", error=error, outcome_unknown=True, abandoned=True)
+
+
 def suspended(running: Step) -> Step:
     """The record of a call that is cut short through no fault of its own."""
     error = "the call is waiting for another step or for a read"
     return replace(running, state="retrying", error=error, outcome_unknown=True)
+
+
+def held_back(name: str, now_ms: int) -> Step:
+    """The record of a step whose first call has to wait for the next attempt."""
+    return Step(name, now_ms, 0, state="retrying", error="the attempt ended before it", calls=0)
 
 
 def remaining_backoff(earlier: Step, now_ms: int) -> StepRetry | None:

@@ -3,12 +3,15 @@
 import threading
 from collections import Counter
 from dataclasses import dataclass, field
-from time import time
+from time import monotonic, time
 from typing import Self
 
-from ._protocol import StartedStep, is_finished
+from ._protocol import is_finished
 from ._wire import Delivery, OpenSteps, Progress, Step
 from .duration import Duration, millis
+
+# A handler's default timeout, in seconds.
+_TIMEOUT = 30
 
 
 @dataclass(slots=True)
@@ -68,11 +71,16 @@ class MemoryHost:
     records: dict[str, Step] = field(default_factory=dict)
     is_cancelling: bool = False
     progress: Progress | None = None
-    step: StartedStep | None = None
+    step: Step | None = None
     loop: None = None
     drain_deadline: None = None
     has_timed_out: bool = False
     was_told_to_stop: bool = False
+    has_called_workflow: bool = False
+    last_request_at: float = 0
+
+    def extend_deadline(self, deadline: float) -> None:
+        self.last_request_at = max(self.last_request_at, deadline)
 
     def is_interrupted(self) -> bool:
         return False
@@ -84,6 +92,7 @@ class MemoryHost:
         return False
 
     def step_log(self, delivery: Delivery) -> Self:
+        self.last_request_at = monotonic() + _TIMEOUT
         return self
 
     async def open(self) -> OpenSteps:

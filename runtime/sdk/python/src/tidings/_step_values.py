@@ -7,13 +7,13 @@ from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
 from functools import partial
-from hashlib import sha256
 from types import NoneType, SimpleNamespace
 from typing import Any, get_args, get_origin, get_type_hints
 
 from pydantic import TypeAdapter
 
 from . import _unknown_fields
+from ._protocol import token_of
 from ._values import adapter_of, check_same, dump_typed, dump_untyped
 
 ResultType = TypeAdapter[Any] | None
@@ -26,7 +26,7 @@ class RenamedField(ValueError):
 
 
 def step_key(prefix: str, name: str) -> str:
-    return sha256(f"{prefix}\n{name}".encode()).hexdigest()[:32]
+    return token_of(f"{prefix}\n{name}")
 
 
 def input_hash(value: object) -> str:
@@ -36,7 +36,7 @@ def input_hash(value: object) -> str:
         # A set of models has no such form.
         with suppress(TypeError):
             original = adapter_of(Any).dump_python(value)
-    return sha256(_canonical(plain, original).encode()).hexdigest()[:16]
+    return token_of(_canonical(plain, original))[:16]
 
 
 def _canonical(value: object, original: object) -> str:

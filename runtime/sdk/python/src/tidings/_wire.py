@@ -29,6 +29,7 @@ OperationKindInput: TypeAlias = Literal[
     "sleep",
     "receive",
     "ask",
+    "select",
 ]
 
 OutcomeKind: TypeAlias = Literal[
@@ -40,6 +41,7 @@ OutcomeKind: TypeAlias = Literal[
     "undecodable",
     "unstorable",
     "unreadable_state",
+    "diverged",
     "unavailable",
     "step_retry",
     "step_failed",
@@ -100,7 +102,6 @@ class Problem(Struct, omit_defaults=True, gc=False):
 class ClientHead(Struct, omit_defaults=True, gc=False):
     op: FrameOp | None = None
     batch: bool = False
-    cancel: int | None = None
     headers: dict[str, str] | None = None
     id: int | None = None
     lazy: bool = False
@@ -312,7 +313,6 @@ class Delivery(Struct, omit_defaults=True, gc=False):
     headers: tuple[tuple[str, str], ...] = ()
     is_last_attempt: bool = False
     key: str = ""
-    partition: int | None = None
     run: int | None = None
     state: StoredState | None = None
     ticket: str | None = None
@@ -425,6 +425,7 @@ class Step(Struct, omit_defaults=True, gc=False):
     started_ms: int
     duration_ms: int
     input_hash: str | None = None
+    abandoned: bool = False
     after_failure: bool = False
     attempt: int = 0
     calls: int = 1
@@ -432,7 +433,6 @@ class Step(Struct, omit_defaults=True, gc=False):
     failing_since_ms: int | None = None
     failures: int = 0
     handled: bool = False
-    omitted_bytes: int | None = None
     outcome_unknown: bool = False
     result: Raw = ABSENT
     retry_at_ms: int | None = None
@@ -469,8 +469,13 @@ class ActivationInfo(Struct, omit_defaults=True, gc=False):
     signals: list[Signal]
     input: Raw = ABSENT
     cancelling: bool = False
+    losing_asks: tuple[str, ...] = ()
     next_records: str | None = None
     next_signals: str | None = None
+    now_ms: int = 0
+    other_waits: tuple[OpenWait, ...] = ()
+    step_keys: dict[str, str] | None = None
+    steps_opened: bool = False
     wait: OpenWait | None = None
 
 
@@ -486,7 +491,9 @@ class Record(Struct, omit_defaults=True, gc=False):
     kind: str
     state: str
     value: Raw = ABSENT
+    abandoned: bool = False
     answers: tuple[RecordedAnswer, ...] = ()
+    duration_ms: int | None = None
     error: str | None = None
     input_hash: str | None = None
     outcome_unknown: bool = False
@@ -506,6 +513,7 @@ class Signal(Struct, omit_defaults=True, gc=False):
     sent_ms: int
     data: Raw = ABSENT
     ticket: str | None = None
+    leftover: bool = False
 
 
 class ActivationPageRequest(Struct, omit_defaults=True, gc=False):
@@ -524,13 +532,11 @@ class NewRecord(Struct, omit_defaults=True, gc=False):
     kind: OperationKindInput
     value: Raw = ABSENT
     cancelled: bool = False
+    losers: list[NewWait] | None = None
+    n_asks: int = 0
+    n_emitted: int = 0
     signal: str | None = None
     timed_out: bool = False
-
-
-class SignalReply(Struct, omit_defaults=True, gc=False):
-    ticket: str
-    reply: Raw = ABSENT
 
 
 class NewWait(Struct, omit_defaults=True, gc=False):
@@ -551,8 +557,10 @@ class Turn(Struct, omit_defaults=True, gc=False):
     wait: NewWait | None = None
     cancellation_raised: bool = False
     error: str | None = None
+    last_step: Step | None = None
+    other_waits: list[NewWait] = []
     records: list[NewRecord] = []
-    replies: list[SignalReply] = []
+    replies: list[TicketReply] = []
     steps: list[Step] = []
     value: Raw = ABSENT
 
@@ -566,7 +574,6 @@ class StoredEvent(Struct, omit_defaults=True, gc=False):
     data_base64: str | None = None
     headers: tuple[tuple[str, str], ...] = ()
     key: str = ""
-    partition: int | None = None
 
 
 class EventPage(Response):

@@ -2,17 +2,17 @@
 
 import os
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from contextlib import suppress
 from datetime import datetime
-from functools import partial
-from typing import Any, Self, TypeVar, Unpack, overload
+from functools import partial, wraps
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, overload
 
 from ._blocking_io import BlockingTransport, complete
 from ._postgres.outbox import Publication
 from ._schemas import BlockingSchemas
-from ._wire import Cancellation, EntryPage, EntryQuery, RunResult
-from .cancellation import Cancelled, EventRef
-from .client import AsyncClient, Published, Scheduled, ServiceRef, _Listing, name_of_service
+from ._wire import EntryPage, EntryQuery
+from .client import AsyncClient, Published, Scheduled, ServiceRef, name_of_service
 from .duration import Duration
 from .event import Event, RawEvent, Reply, Request
 from .key import Key, text_of_key
@@ -22,6 +22,7 @@ from .run_handle import BlockingRunHandle, RunRef
 from .settings import Settings
 from .state import State
 
+_Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
 
 
@@ -30,6 +31,18 @@ class _Requests(AsyncClient):
 
     _transport_type = BlockingTransport
     _schemas_type = BlockingSchemas
+
+
+def _blocking(
+    method: Callable[Concatenate[AsyncClient, _Arguments], Coroutine[Any, Any, _Result]],
+) -> Callable[Concatenate["Client", _Arguments], _Result]:
+    """Keeps the method's types and docstring. Type checkers cannot do that for overloads."""
+
+    @wraps(method)
+    def call(self: "Client", /, *args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
+        return complete(method(self._of_process(), *args, **kwargs))
+
+    return call
 
 
 class Client:
@@ -42,6 +55,8 @@ class Client:
     Each call runs in the caller's thread, without an event loop. Threads and gevent greenlets can
     share one client, and it keeps working after a fork.
     """
+
+    _serves_handlers = False
 
     def __init__(self, *, timeout: Duration = 15, **settings: Unpack[Settings]) -> None:
         self._connect = partial(_Requests, timeout=timeout, **settings)
@@ -58,6 +73,16 @@ class Client:
     def close(self) -> None:
         """Closes the connections. They also close when the program exits."""
         _close(self._clients)
+
+    publish_all = _blocking(AsyncClient.publish_all)
+    cancel = _blocking(AsyncClient.cancel)
+    cancel_event = _blocking(AsyncClient.cancel_event)
+    cancel_key = _blocking(AsyncClient.cancel_key)
+    wait_for = _blocking(AsyncClient.wait_for)
+    ask = _blocking(AsyncClient.ask)
+    wait_for_reply = _blocking(AsyncClient.wait_for_reply)
+    _cancel = _blocking(AsyncClient._cancel)
+    _read_run = _blocking(AsyncClient._read_run)
 
     @overload
     def publish(
@@ -89,17 +114,7 @@ class Client:
         """Publishes an event; see `AsyncClient.publish`."""
         if within is not ...:
             return self._write(Publication(event, id, headers), type(event), within)
-        return self._call(lambda client: client.publish(event, id=id, headers=headers))
-
-    def publish_all(
-        self,
-        events: Iterable[Event | RawEvent],
-        *,
-        ids: Sequence[str] | None = None,
-        headers: Mapping[str, str] | None = None,
-    ) -> list[Published]:
-        """Publishes events atomically; see `AsyncClient.publish_all`."""
-        return self._call(lambda client: client.publish_all(events, ids=ids, headers=headers))
+        return complete(self._of_process().publish(event, id=id, headers=headers))
 
     @overload
     def schedule(
@@ -134,74 +149,12 @@ class Client:
         """Schedules an event to be published later; see `AsyncClient.schedule`."""
         if within is not ...:
             return self._write(Publication(event, id, headers, when), type(event), within)
-        return self._call(lambda client: client.schedule(event, when, id=id, headers=headers))
+        return complete(self._of_process().schedule(event, when, id=id, headers=headers))
 
     def _write(self, publication: Publication, model: type, within: object) -> str:
-        self._call(lambda client: client._schemas.offer(model))
+        complete(self._of_process()._schemas.offer(model))
         publication.write_blocking(within)
         return publication.id
-
-    def cancel(self, id: str, *, topic: str | None = None) -> Cancelled:
-        """Deletes a scheduled event; see `AsyncClient.cancel`."""
-        return self._call(lambda client: client.cancel(id, topic=topic))
-
-    def cancel_event(
-        self,
-        service: str | ServiceRef,
-        event: EventRef | str,
-        *,
-        topic: str | None = None,
-        force: bool = False,
-    ) -> Cancelled:
-        """Cancels an event for one service; see `AsyncClient.cancel_event`."""
-        return self._call(
-            lambda client: client.cancel_event(service, event, topic=topic, force=force)
-        )
-
-    def cancel_key(
-        self, service: str | ServiceRef, key: Key, *, topic: str | None = None, force: bool = False
-    ) -> Cancelled:
-        """Cancels the unsettled events of a key; see `AsyncClient.cancel_key`."""
-        return self._call(lambda client: client.cancel_key(service, key, topic=topic, force=force))
-
-    def _cancel(self, service: str | ServiceRef, request: Cancellation) -> Cancelled:
-        return self._call(lambda client: client._cancel(service, request))
-
-    def wait_for(
-        self, service: str | ServiceRef, event: EventRef, *, timeout: Duration | None = None
-    ) -> None:
-        """Waits until a service has settled an event; see `AsyncClient.wait_for`."""
-        self._call(lambda client: client.wait_for(service, event, timeout=timeout))
-
-    def ask(
-        self,
-        service: str | ServiceRef,
-        request: Request[Reply],
-        *,
-        id: str | None = None,
-        headers: Mapping[str, str] | None = None,
-        timeout: Duration | None = None,
-    ) -> Reply:
-        """Publishes a request and returns its reply; see `AsyncClient.ask`."""
-        return self._call(
-            lambda client: client.ask(service, request, id=id, headers=headers, timeout=timeout)
-        )
-
-    def wait_for_reply(
-        self,
-        service: str | ServiceRef,
-        request_type: type[Request[Reply]],
-        *,
-        id: str,
-        offset: int,
-        timeout: Duration | None = None,
-    ) -> Reply:
-        """Waits for the reply to a stored request; see `AsyncClient.wait_for_reply`."""
-        return self._call(
-            lambda client: client.wait_for_reply(
-                service, request_type, id=id, offset=offset, timeout=timeout
-            )
-        )
 
     @overload
     def start_workflow(
@@ -259,9 +212,6 @@ class Client:
             self, RunRef(name_of_service(service), start_type, text_of_key(key), id)
         )
 
-    def _read_run(self, run: RunRef, timeout: Duration | None) -> RunResult:
-        return self._call(lambda client: client._read_run(run, timeout))
-
     @overload
     def state(
         self, service: ServiceRef[State], key: Key, *, after: Published | None = None
@@ -272,7 +222,7 @@ class Client:
 
     def state(self, service: str | ServiceRef, key: Key, *, after: Published | None = None) -> Any:
         """Returns a key's committed state; see `AsyncClient.state`."""
-        return self._call(lambda client: client.state(service, key, after=after))
+        return complete(self._of_process().state(service, key, after=after))
 
     @overload
     def states(
@@ -288,9 +238,10 @@ class Client:
         self, service: str | ServiceRef, prefix: Key = "", *, limit: int | None = None
     ) -> Iterator[tuple[str, Any]]:
         """Yields the keys that start with `prefix` and their states; see `AsyncClient.states`."""
-        listing = _Listing(self._of_process(), service, prefix, limit)
-        while (page := complete(listing.read_page())) is not None:
-            yield from page
+        states = self._of_process()._states(service, prefix, limit)
+        with suppress(StopAsyncIteration):
+            while True:
+                yield complete(states.asend(None))
 
     def map(
         self, service: str | ServiceRef, key: Key, map: Map[Name, Value]
@@ -324,14 +275,13 @@ class Client:
         **selection: Unpack[Range[Name]],
     ) -> StateWithEntries[Name, Value, Any]:
         """Reads state and a page of entries atomically; see `AsyncClient.state_with_entries`."""
-        return self._call(lambda client: client.state_with_entries(service, key, map, **selection))
-
-    def _call(self, method: Callable[[AsyncClient], Coroutine[Any, Any, _Result]]) -> _Result:
-        return complete(method(self._of_process()))
+        return complete(self._of_process().state_with_entries(service, key, map, **selection))
 
     def _of_process(self) -> AsyncClient:
         pid = os.getpid()
-        return self._clients.get(pid) or self._clients.setdefault(pid, self._connect())
+        client = self._clients.get(pid) or self._clients.setdefault(pid, self._connect())
+        client._serves_handlers = self._serves_handlers
+        return client
 
 
 def _close(clients: dict[int, _Requests]) -> None:

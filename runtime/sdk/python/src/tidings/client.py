@@ -3,7 +3,7 @@
 import json
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import datetime
@@ -119,6 +119,8 @@ class AsyncClient:
     # `Client` runs the same methods with parts that block, so they must not use `asyncio`.
     _transport_type: Callable[[Nodes], Transport] = AsyncTransport
     _schemas_type: Callable[[Transport], Schemas] = AsyncSchemas
+    # It is the client of an instance, which handlers get from their context.
+    _serves_handlers = False
 
     def __init__(self, *, timeout: Duration = 15, **settings: Unpack[Settings]) -> None:
         self._timeout = seconds(timeout)
@@ -278,19 +280,15 @@ class AsyncClient:
         """
         query = "?" + urlencode({"topic": topic}) if topic else ""
         path = f"/v1/scheduled/{quote(id, safe='')}{query}"
-        deadline = time.monotonic() + self._timeout
-        with await self._admit([], self._requests, deadline):
-            try:
-                result = await self._transport.request(
-                    "DELETE", path, None, _wire.CancellationResult, deadline=deadline
-                )
-            except Refused as refused:
-                if refused.code != _NOT_FOUND:
-                    raise
-                if refused.follows_unknown_outcome:
-                    reason = f"{id} is not pending, but an unanswered attempt may have cancelled it"
-                    raise Unavailable(reason) from None
-                return Cancelled("too_late")
+        try:
+            result = await self._request("DELETE", path, None, _wire.CancellationResult)
+        except Refused as refused:
+            if refused.code != _NOT_FOUND:
+                raise
+            if refused.follows_unknown_outcome:
+                reason = f"{id} is not pending, but an unanswered attempt may have cancelled it"
+                raise Unavailable(reason) from None
+            return Cancelled("too_late")
         return Cancelled(result.outcome, result.cancelled, is_outbox_behind=result.is_outbox_behind)
 
     async def cancel_event(
@@ -324,12 +322,12 @@ class AsyncClient:
         return await self._cancel(service, cancellation.of_key(key, topic, force))
 
     async def _cancel(self, service: str | ServiceRef, request: _wire.Cancellation) -> Cancelled:
-        path = f"{_path_of(name_of_service(service))}/cancellations"
-        body, deadline = _encoder.encode(request), time.monotonic() + self._timeout
-        with await self._requests.take(deadline):
-            result = await self._transport.request(
-                "POST", path, body, _wire.CancellationResult, deadline=deadline, wait=_WAIT_MAX
-            )
+        if self._serves_handlers and not request.force and (handled := _tracing.handled.get()):
+            _, event = handled
+            # Otherwise a node without credentials would take the handler for an operator.
+            request.spared = request.spared or _wire.TopicOffset(event.topic, event.offset)
+        path, body = f"{_path_of(name_of_service(service))}/cancellations", _encoder.encode(request)
+        result = await self._request("POST", path, body, _wire.CancellationResult, wait=_WAIT_MAX)
         return Cancelled(
             result.outcome,
             result.cancelled,
@@ -362,7 +360,7 @@ class AsyncClient:
         _refuse_in_handler(current_name())
         query = urlencode({"event": f"{event.topic}@{event.offset}"})
         deadline = time.monotonic() + (self._timeout if timeout is None else seconds(timeout))
-        with await self._admit([], self._asks, deadline):
+        with await self._asks.take(deadline):
             while True:
                 name = current_name()
                 path = f"{_path_of(name)}/settled?{query}"
@@ -428,7 +426,7 @@ class AsyncClient:
         stored = _StoredRequest(name, declaration_of(request_type).topic, offset, id)
         limit = self._timeout if timeout is None else seconds(timeout)
         end = time.monotonic() + limit
-        with await self._admit([], self._asks, end + _WAIT_MARGIN):
+        with await self._asks.take(end + _WAIT_MARGIN):
             answer = await self._wait(stored, end)
         return _reply_of(answer, request_type, stored, limit)
 
@@ -492,8 +490,8 @@ class AsyncClient:
             print(await run.result(timeout=60))
 
         `id` becomes the run's ID, and must be unique within the topic. Starting is idempotent: the
-        same ID names the same run while it is open, and for a day afterwards. Raises `ValueError`
-        if the event has no key, and `IdInUse` if another event has recently used the ID.
+        same ID names the same run while it is open, and for `keep_for` afterwards. Raises
+        `ValueError` if the event has no key, and `IdInUse` if another has recently used the ID.
 
         With `within`, the run starts only if that transaction commits; see `publish`. The handle
         finds it once the outbox has relayed the event.
@@ -591,14 +589,20 @@ class AsyncClient:
         A tuple matches the leading fields of composite keys. A key that has only timers or entries
         has the state `None`. Pages are fetched lazily, so the result is not a consistent snapshot.
         """
+        return self._states(service, prefix, limit)
 
-        async def iterate() -> AsyncIterator[tuple[str, Any]]:
-            listing = _Listing(self, service, prefix, limit)
-            while (page := await listing.read_page()) is not None:
-                for item in page:
-                    yield item
-
-        return iterate()
+    async def _states(
+        self, service: str | ServiceRef, prefix: Key, limit: int | None
+    ) -> AsyncGenerator[tuple[str, Any]]:
+        route, text = f"{_path_of(name_of_service(service))}/state/keys", text_of_prefix(prefix)
+        n_left = sys.maxsize if limit is None else limit
+        cursor: str | None = ""
+        while cursor is not None and n_left > 0:
+            query = {"prefix": text, "cursor": cursor, "limit": min(n_left, PAGE_ITEMS_MAX)}
+            page = await self._request("GET", f"{route}?{urlencode(query)}", None, _wire.KeyPage)
+            cursor, n_left = page.cursor, n_left - len(page.keys)
+            for it in page.keys:
+                yield it.key, _decode_state(service, it.version, it.state)
 
     def map(
         self, service: str | ServiceRef, key: Key, map: Map[Name, Value]
@@ -650,7 +654,7 @@ class AsyncClient:
         get = partial(
             self._transport.request, "GET", deadline=deadline, wait=_WAIT_MAX if after else 0
         )
-        with await self._admit([], self._asks if after else self._requests, deadline):
+        with await (self._asks if after else self._requests).take(deadline):
             while True:
                 try:
                     return await get(f"{path}/state?{urlencode(query)}", None, _wire.KeyState)
@@ -674,7 +678,7 @@ class AsyncClient:
     ) -> _wire.EntryPage:
         body = _encoder.encode(replace(query, key=key, map=map))
         path = f"{_path_of(service)}/state/entries"
-        return await self._read("POST", path, body, _wire.EntryPage, timeout)
+        return await self._request("POST", path, body, _wire.EntryPage, timeout)
 
     async def _read_answers(
         self, service: str, ended: EndedAsk, start: int, timeout: float
@@ -683,7 +687,7 @@ class AsyncClient:
         late = {"late_from": ended.late.start, "late_to": ended.late.end} if ended.late else {}
         path = f"{_path_of(service)}/asks/{ended.ask}/answers?{urlencode({'from': start, **late})}"
         try:
-            return await self._read("GET", path, None, _wire.AnswersPage, timeout)
+            return await self._request("GET", path, None, _wire.AnswersPage, timeout)
         except Refused as refused:
             if refused.code == _ASK_GONE:
                 raise Unstorable(f"the answers cannot be read: {refused}") from None
@@ -695,9 +699,9 @@ class AsyncClient:
         body = _encoder.encode(_wire.ActivationPageRequest(token, page))
         path = f"{_path_of(service)}/activation"
         # The answers of one ask can make a page many MiB, so a slow node need not be a hung one.
-        return await self._read("POST", path, body, _wire.ActivationPage, timeout, wait=timeout / 2)
+        return await self._request("POST", path, body, _wire.ActivationPage, timeout, timeout / 2)
 
-    async def _read(
+    async def _request(
         self,
         method: str,
         path: str,
@@ -765,31 +769,6 @@ class AsyncClient:
         except Unavailable as error:
             error.event_ids = [it.id for it in (new if isinstance(new, list) else [new]) if it.id]
             raise
-
-
-class _Listing:
-    """The pages of the keys of a service."""
-
-    def __init__(
-        self, client: AsyncClient, service: str | ServiceRef, prefix: Key, limit: int | None
-    ) -> None:
-        self._client = client
-        self._service = service
-        self._prefix = text_of_prefix(prefix)
-        self._n_left = sys.maxsize if limit is None else limit
-        self._cursor: str | None = ""
-
-    async def read_page(self) -> list[tuple[str, Any]] | None:
-        """Returns `None` at the end. An earlier page can be empty."""
-        if self._cursor is None or self._n_left <= 0:
-            return None
-        limit = min(self._n_left, PAGE_ITEMS_MAX)
-        query = urlencode({"prefix": self._prefix, "cursor": self._cursor, "limit": limit})
-        path = f"{_path_of(name_of_service(self._service))}/state/keys?{query}"
-        page = await self._client._read("GET", path, None, _wire.KeyPage)
-        self._cursor = page.cursor
-        self._n_left -= len(page.keys)
-        return [(it.key, _decode_state(self._service, it.version, it.state)) for it in page.keys]
 
 
 def _decode_state(service: str | ServiceRef, version: int | None, stored: msgspec.Raw) -> Any:

@@ -57,7 +57,6 @@ if TYPE_CHECKING:
     from uuid import UUID
 
     from _typeshed import DataclassInstance
-    from pydantic import BaseModel
 
     # With `object`, mypy would also forget the result of a lambda that returns a coroutine.
     _PlainResult: TypeAlias = (
@@ -119,7 +118,8 @@ class StepOptions(TypedDict, total=False):
         timeout: Cancels a call after this time, as a failure with an unknown outcome. Python
             cannot stop a thread, so give blocking I/O its own timeout too. A blocking call fails
             at its next `cx.progress` or `cx.raise_if_cancelled`. If it returns first, its result
-            counts. That includes a call that awaits `asyncio.to_thread`.
+            counts. That includes a call that awaits `asyncio.to_thread`. If the handler has less
+            time left, its timeout is extended.
     """
 
     attempts: int | None
@@ -236,7 +236,10 @@ class Cx(Generic[State, Db]):
 
     @property
     def client(self) -> AsyncClient:
-        """A client that publishes immediately, regardless of this call's outcome."""
+        """A client that publishes immediately, regardless of this call's outcome.
+
+        Without `force`, its cancellations spare the current event, and are never an operator's.
+        """
         return self._clients()[0]
 
     @property
@@ -373,6 +376,9 @@ class Cx(Generic[State, Db]):
         The handler never sees any other error. Running sibling steps finish, the attempt ends (see
         `Suspended`), and the next attempt replays the finished steps and repeats the call. Acquire
         resources such as locks inside the step, because `finally` and `with` run in every attempt.
+
+        A replay hands over concurrent results in the order in which they first finished, except
+        in threads. A step that the handler cancels during its call is never called again.
 
         A finished step resets its event's attempts. The handler's timeout covers all steps of one
         attempt. Batch handlers and dead-letter reactions cannot run steps.
@@ -645,6 +651,11 @@ class Cx(Generic[State, Db]):
         # The call may have ended in another thread, which has not seen these steps.
         self.raise_if_cancelled()
         return self._steps
+
+    def _end(self) -> None:
+        self._has_ended = True
+        if self._steps:
+            self._steps.end()
 
     async def _commit_handled_events(
         self, service: str | ServiceRef, request: Cancellation

@@ -161,7 +161,7 @@ class RunCancelled(RunError):
 
 
 class RunNotFound(RunError):
-    """The run finished more than a day ago, or never started, as when its start was skipped."""
+    """The run is no longer kept, or never started, as when its start was skipped."""
 
 
 class RunTimeout(RunError):

@@ -34,6 +34,10 @@ class Unstorable(Fatal):
     """
 
 
+class Diverged(Unstorable):
+    """The code does not fit its records. A run pauses until some instance's code does."""
+
+
 class StepFailed(Fatal):
     """A step failed permanently: its call raised `Fatal`, or its retry policy is exhausted.
 

@@ -191,6 +191,7 @@ class Instance:
         )
         client = await stack.enter_async_context(AsyncClient(**self._settings))
         blocking_client = stack.enter_context(Client(**self._settings))
+        client._serves_handlers = blocking_client._serves_handlers = True
         process = Process(identity, client, blocking_client, journal, self._repeats_every_event)
         process.step_probe = self._step_probe
         return process

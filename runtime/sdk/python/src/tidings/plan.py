@@ -289,7 +289,13 @@ class Plan:
         shared = replace(start, timeout=max(it.timeout for it in starts))
         self.wake_handler = replace(shared, workflow_role="wake")
         self.handlers = [it for it in self.handlers if it.workflow_role != "signal"]
-        signals = (model for it in self.workflows.values() for model in it.receives.values())
+        # A workflow's own start type reaches its open run through the start handler.
+        signals = (
+            model
+            for start_type, it in self.workflows.items()
+            for signal_type, model in it.receives.items()
+            if signal_type != start_type
+        )
         for model in dict.fromkeys(signals):
             declared, parse = declaration_of(model), parser_of(model)
             signal = replace(shared, model=model, parse=parse, workflow_role="signal")

@@ -249,6 +249,7 @@ class Service(Generic[State]):
 
         Args:
             receives: The signal types for `Workflow.receive`. Signals must have the run's key.
+                List the start type for signal-with-start: it then signals an open run.
             if_running: What happens to a start with a different ID while the key has an open run.
             keep_for: How long a finished run keeps its ID, result and timeline, from 10 minutes to
                 365 days. The default is a day. After that, its ID starts a new run.

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from time import monotonic
 from typing import Any, Protocol, Self, TypeVar
 from urllib.parse import quote, urlencode
 from uuid import uuid4
@@ -18,7 +17,7 @@ from uuid import uuid4
 import aiohttp
 import msgspec
 
-from ._protocol import is_finished, is_tombstone, payload_of
+from ._protocol import end_of, is_finished, is_tombstone, payload_of
 from ._row import Row
 from ._step_testing import MemoryHost, StepProbe
 from ._step_values import decode_result
@@ -320,9 +319,7 @@ class TestNode(AsyncClient):
         )
 
     async def _get(self, path: str, expected: type[Body]) -> Body:
-        return await self._transport.request(
-            "GET", path, None, expected, deadline=monotonic() + self._timeout
-        )
+        return await self._request("GET", path, None, expected)
 
 
 class StartNode(Protocol):
@@ -512,9 +509,13 @@ class TestCx(Cx[State, Db]):
     @property
     def steps(self) -> dict[str, Any]:
         """Each finished step's result as plain JSON, or its `StepFailed`."""
-        records = self._memory.records.values()
-        results = _StepResults({it.name: _result_of(it) for it in records if is_finished(it)})
-        results.unfinished = {it.name: it for it in records if not is_finished(it)}
+        results = _StepResults()
+        results.unfinished = {}
+        for step in sorted(self._memory.records.values(), key=end_of):
+            if is_finished(step) and not step.abandoned:
+                results[step.name] = _result_of(step)
+            else:
+                results.unfinished[step.name] = step
         return results
 
     def fail_step(self, name: str, *, error: Exception | None = None) -> None:
@@ -533,9 +534,7 @@ class TestCx(Cx[State, Db]):
 
     def interrupt(self) -> None:
         """Simulates a cancellation, so that `step` and `progress` raise."""
-        self._has_ended = True
-        if self._steps:
-            self._steps.end()
+        self._end()
 
     async def _cancel(self, service: str | ServiceRef, request: Cancellation) -> Cancelled:
         return self._cancel_blocking(service, request)
@@ -555,7 +554,7 @@ class TestCx(Cx[State, Db]):
 
 
 class _StepResults(dict[str, Any]):
-    """Also carries the failure counts of unfinished steps to the next attempt's `TestCx`."""
+    """Also carries unfinished and abandoned steps to the next attempt's `TestCx`."""
 
     unfinished: dict[str, Step]
 

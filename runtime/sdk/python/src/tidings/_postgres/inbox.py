@@ -45,6 +45,8 @@ class InboxCall:
     task always gives its connection back.
     """
 
+    _deadline: float
+
     def __init__(
         self,
         inbox: Inbox,
@@ -93,6 +95,12 @@ class InboxCall:
         outcomes = [self._outcomes.get(key) or released(it) for key, it in self._events.items()]
         await self._abandon(task)
         return outcomes + [released(event) for event in self._deliveries[len(outcomes) :]]
+
+    def extend(self, deadline: float) -> None:
+        """PostgreSQL still ends the transaction in time, but the retry replays the slow step."""
+        if self._is_handlers_turn and deadline > self._deadline:
+            self._deadline = deadline
+            self._on_deadline(deadline)
 
     def _begin_turn(self, *, of_handler: bool) -> None:
         """The handler and the database take turns, and neither uses up the time of the other."""

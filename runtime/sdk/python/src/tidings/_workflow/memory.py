@@ -26,7 +26,7 @@ class MemoryKey:
         self._endings: dict[str, Turn] = {}
 
     def activation_for(self, event: Delivery) -> ActivationInfo | None:
-        if event.type not in self._plan.workflows:
+        if self._is_signal(event):
             return self.wake(_signal_of(event)) if event.type in self._awaited else None
         if self._open or event.id in self._endings:
             return None
@@ -41,7 +41,7 @@ class MemoryKey:
     def commit(self, event: Delivery, turn: Turn | None, steps: Mapping[str, Step]) -> None:
         """Applies the ack of a workflow's event."""
         info = event.activation
-        if any(event.type in workflow.receives for workflow in self._plan.workflows.values()):
+        if self._is_signal(event):
             signal, run = _signal_of(event)
             # Otherwise it is too late for the key's last run.
             if self._open or run or not self._endings:
@@ -51,14 +51,16 @@ class MemoryKey:
         records = [*info.records, *(_record_of(new, info, steps) for new in turn.records)]
         gone: set[str | None] = {new.signal for new in turn.records}
         self._open, self._awaited = None, []
-        if wait := turn.wait:
-            first = info.wait if info.wait and info.wait.name == wait.name else wait
-            open_wait = OpenWait(wait.name, wait.kind, until_ms=first.until_ms)
-            self._open = replace(info, records=records, wait=open_wait)
-            self._awaited = wait.types if wait.kind == "receive" else []
+        if turn.wait:
+            waits = [turn.wait, *turn.other_waits]
+            until_ms = {it.name: it.until_ms for it in [*waits, info.wait, *info.other_waits] if it}
+            first, *rest = [OpenWait(it.name, it.kind, until_ms=until_ms[it.name]) for it in waits]
+            self._open = replace(info, records=records, wait=first, other_waits=tuple(rest))
+            self._awaited = [type for it in waits if it.kind == "receive" for type in it.types]
         elif turn.ending == "continued":
             prefix = f"{info.key_prefix}/next"
-            self._open = replace(info, input=turn.value, key_prefix=prefix, records=[], wait=None)
+            self._open = replace(info, input=turn.value, key_prefix=prefix, records=[])
+            self._open.wait, self._open.other_waits = None, ()
         else:
             self._endings[info.run] = turn
             gone |= {signal.place for signal in _signals_for(info, self._signals)}
@@ -84,6 +86,14 @@ class MemoryKey:
             raise RequestFailed(event.id, event.offset, f"it failed in {self._plan.name}: {reason}")
         return None
 
+    def _is_signal(self, event: Delivery) -> bool:
+        """A start signals the open run of its workflow, if that receives its type."""
+        if workflow := self._plan.workflows.get(event.type):
+            run = self._open
+            is_running = run and run.workflow == event.type and run.run != event.id
+            return bool(is_running) and event.type in workflow.receives
+        return any(event.type in it.receives for it in self._plan.workflows.values())
+
 
 def _signal_of(event: Delivery) -> tuple[Signal, str | None]:
     sent_ms = millis(datetime.fromisoformat(event.time).timestamp())
@@ -100,6 +110,8 @@ def _record_of(new: NewRecord, info: ActivationInfo, steps: Mapping[str, Step]) 
     if new.kind == "step":
         step = steps[new.name]
         record = Record(new.name, "step", step.state, step.result, error=step.error)
+        if step.abandoned:
+            record.abandoned, record.duration_ms = True, step.duration_ms
         return replace(record, input_hash=step.input_hash, outcome_unknown=step.outcome_unknown)
     for signal in info.signals:
         if signal.place == new.signal:

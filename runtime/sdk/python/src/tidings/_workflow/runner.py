@@ -14,6 +14,7 @@ from .._wire import ActivationInfo, Outcome, Step, Turn
 from ..cx import Cx, _encode_reply
 from ..event import reply_type_of
 from ..failure import (
+    Diverged,
     Fatal,
     Fenced,
     Interrupted,
@@ -27,16 +28,19 @@ from ..failure import (
 )
 from ..plan import Function, Handler, Plan
 from ..workflow import BlockingWorkflow, Workflow
-from .activation import CANCELLED, Activation
-from .replay import Replay, WorkflowSteps
+from .activation import Activation, ends_run
+from .replay import Replay
+from .steps import WorkflowSteps
+from .timers import current_function
+from .waits import CANCELLED
 
 log = logging.getLogger("tidings")
 
 # Calls a function in the event loop or in a thread, with a part of the offered arguments.
 Start: TypeAlias = Callable[[Function, tuple[object, ...]], Awaitable[object]]
 
-# A report may have 1.5 MiB, and adds a few fields to its ack.
-_ACK_BYTES_MAX = 1535 << 10
+# A report may have 1.5 MiB, and adds a last step and a few fields to its ack.
+_ACK_BYTES_MAX = 1518 << 10
 # Larger steps cost more to send again than the node's read that they would save.
 _COPIED_STEPS_BYTES_MAX = 64 << 10
 _HOOK_SETTLES = (
@@ -130,14 +134,20 @@ class _Runner:
             cx._steps = self._steps = steps = WorkflowSteps(cx, replay, task)
             activation = Activation(cx, replay, steps, self._workflow, self._state_type)
             await activation.read_records()
-            if cx._delivery.has_steps:
-                await steps.open()
+            await steps.prepare(cx._delivery.has_steps)
             turn = cx._ack.turn = await self._call(activation)
+            skipped = steps.fit.find_skipped_patch(f"the run would be {turn.ending}")
+            if skipped and turn.ending != "cancelled":
+                raise skipped
+            await steps.end_turn()
         except Unstorable as error:
-            raise Unstorable(f"{self._name} cannot continue") from error
+            kind = Diverged if isinstance(error, Diverged) else Unstorable
+            raise kind(f"{self._name} cannot continue") from error
         cx._ack.unreached_steps = steps.unreached() or None
-        self._finished_steps = steps.all_finished()
-        turn.records = replay.new_records(self._finished_steps)
+        positions = steps.records.positions
+        turn.records = replay.new_records(
+            (positions[it.name], it.name) for it in steps.all_finished()
+        )
         turn.replies = replay.replies
         turn.cancellation_raised = replay.cancellation == "raised"
 
@@ -152,10 +162,12 @@ class _Runner:
                 f"state changes since its last wait have {n_bytes} bytes, and the limit is "
                 f"{_ACK_BYTES_MAX}; return large values from steps, or commit with a `wf.sleep`"
             )
+        turn.last_step = self._steps.records.take_deferred(self._steps.last_step)
+        recorded = [it for it in self._steps.all_finished() if it is not turn.last_step]
         # If earlier attempts have recorded steps, the node reads them all anyway.
         if not cx._delivery.has_steps:
             capacity = min(_COPIED_STEPS_BYTES_MAX, _ACK_BYTES_MAX - n_bytes)
-            turn.steps = _copies(self._finished_steps, capacity)
+            turn.steps = _copies(recorded, capacity)
         if probe and probe.loses_ack(cx.service, cx.event_id):
             raise Fenced("the test crashes the workflow before its commit")
         if turn.ending == "failed":
@@ -167,18 +179,23 @@ class _Runner:
         try:
             event = handler.parse(bytes(self._replay.info.input))
         except Exception as cause:
-            raise Unstorable("its input no longer matches its type; restore the type") from cause
+            raise Diverged("its input no longer matches its type; restore the type") from cause
         context: object = (Workflow if self._is_async else BlockingWorkflow)(activation)
         completed = Turn("completed")
         error: BaseException | None = None
+        self._steps.host.has_called_workflow = True
+        token = current_function.set(attempt)
         try:
             result = await self._start(handler.function, (event, context, self._cx))
             if attempt.suspension is None:
-                activation.check_ending()
+                await activation.check_ending(has_returned=True)
                 model: type = type(event)
                 completed.value = _encode_reply(reply_type_of(model), result)
         except (Exception, Suspended, asyncio.CancelledError, BaseExceptionGroup) as raised:
             error = unwrap(raised)
+        current_function.reset(token)
+        if ends_run(error) and attempt.suspension is None and not attempt.is_over:
+            await self._steps.races.abandon_losers()
         await attempt.drain()
         if attempt.is_over:
             raise error if isinstance(error, asyncio.CancelledError) else Interrupted
@@ -186,18 +203,21 @@ class _Runner:
             return activation.stop
         if attempt.suspension is not None:
             error = attempt.suspension
-        return completed if error is None else self._turn_after(error, activation)
+            self._steps.keep_held_back()
+        return completed if error is None else await self._turn_after(error, activation)
 
-    def _turn_after(self, error: BaseException, activation: Activation) -> Turn:
+    async def _turn_after(self, error: BaseException, activation: Activation) -> Turn:
         """Raises the error unless it ends the run."""
-        if isinstance(error, Unstorable) or not isinstance(error, Fatal | Skip):
+        if isinstance(error, asyncio.CancelledError) and str(error) in self._steps.races.abandoned:
+            raise Diverged(str(error))
+        if not ends_run(error):
             raise error
         cancellation = self._replay.cancellation
         is_unhandled = isinstance(error, StepFailed) and self._is_unhandled(error.name)
         if is_unhandled and cancellation != "requested":
             raise error
         if not is_unhandled and self._steps.attempt.suspension is None:
-            activation.check_ending()
+            await activation.check_ending(has_returned=False)
         self._failure = error
         if isinstance(error, StepCancelled):
             return Turn("cancelled", error=f"{CANCELLED} at {error.name!r}")
@@ -206,12 +226,14 @@ class _Runner:
         return Turn("cancelled" if is_cancelled else "failed", error=describe(error))
 
     def _is_unhandled(self, name: str) -> bool:
-        step = self._steps.finished(name)
+        step = self._steps.records.finished(name)
         return name in self._replay.unhandled and not (step and step.handled)
 
 
 def _copies(steps: list[Step], capacity: int) -> list[Step]:
     """All steps or none, because the node takes the copies for complete."""
+    if any(step.abandoned for step in steps):
+        return []
     # Only the node may set these fields.
     copies = [msgspec.structs.replace(step, attempt=0, handled=False) for step in steps]
     for copy in copies:
