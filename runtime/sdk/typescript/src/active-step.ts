@@ -1,49 +1,63 @@
-// One use of `cx.step`: its promise, its call, and the other steps that wait for it.
+// One use of `cx.step`: its call, its signal, and the other steps that wait for it.
 
 import type { AsyncLocalStorage } from "node:async_hooks";
 import { builtin } from "#platform";
-import { isAborted, wasAbortSeen } from "./seen-abort.js";
+import { wasAbortSeen } from "./seen-abort.js";
+import { type Decide, StepPromise } from "./step-promise.js";
 
 /** It is set on first use, because a program that only publishes may have no such module. */
 let inStep: AsyncLocalStorage<ActiveStep> | undefined;
 
-/** The stack frame of the built-in `Promise.race` or `Promise.any`. */
-const RACE_FRAME = /[ .](race|any) \((<anonymous>|native)/;
-
-/** A call is `stuck` if it awaits an abandoned promise. */
+/** A call is `stuck` if it awaits a promise that never settles, or if the handler has abandoned it. */
 export type CallEnding =
   { kind: "returned"; value: unknown } | { kind: "threw"; error: unknown } | { kind: "stuck" };
 
-export class ActiveStep {
+/** It is also the promise that the handler gets. */
+export class ActiveStep extends StepPromise {
   /** The cluster time at which its call started. */
   startedMs: number | undefined;
-  /** Set if this step or an enclosing one has a timeout. */
-  signal: AbortSignal | undefined;
   /** What its call got from `cx.signal`. */
   takenSignal: AbortSignal | undefined;
   /** Its call broke a rule or saw a failed read, so its result must not be recorded. */
   isTainted = false;
   isAwaited = false;
+  /** Whether it has, or is getting, a finished record. */
+  hasEnded = false;
+  /** Whether the handler has left it behind, unfinished. */
+  isAbandoned = false;
   /** Its failure is a run's cancellation, which a sibling's failure must not hide. */
   isUrgent = false;
-  /** Where its promise was last awaited or passed to a combinator. */
-  awaitedAt: Error | undefined;
+  /** The latest race that it went into directly. */
+  raceOf: Decide | undefined;
+  /** Counts up with each result that the handler gets. It is `Infinity` until this step's. */
+  rank = Infinity;
   /** Whether handler code is known to have run concurrently. */
   hasCompany = false;
   /** Set while its failure waits for the sibling steps. */
-  wake: (() => void) | undefined;
+  raise: (() => void) | undefined;
   /** The steps whose calls await this one. */
   readonly #dependents: ActiveStep[] = [];
+  readonly #owner: object;
   #phase: "idle" | "calling" | "stuck" = "idle";
   #endCall: ((ending: CallEnding) => void) | undefined;
-  #isAbandoned = false;
+  #neverSettles = false;
+  #interruption: Error | undefined;
+  #controller: AbortController | undefined;
+  #signal: AbortSignal | undefined;
 
+  static {
+    this.watchUses();
+  }
+
+  /** `nEarlierResults` counts the results that the handler had got when it called this step. */
   constructor(
-    private readonly owner: object,
+    owner: object,
     readonly name: string,
     readonly parent: ActiveStep | undefined,
+    readonly nEarlierResults: number,
   ) {
-    this.signal = parent?.signal;
+    super();
+    this.#owner = owner;
     if (parent) this.#dependents.push(parent);
   }
 
@@ -51,12 +65,21 @@ export class ActiveStep {
   static enclosing(owner: object): ActiveStep | undefined {
     let step = inStep?.getStore();
     while (step && step.#phase === "idle") step = step.parent;
-    return step?.owner === owner ? step : undefined;
+    return step && step.#owner === owner ? step : undefined;
+  }
+
+  get isCalling(): boolean {
+    return this.#phase === "calling";
+  }
+
+  /** Whether it or an enclosing step has timed out or was abandoned. */
+  get isInterrupted(): boolean {
+    return this.#interruption !== undefined || (this.parent?.isInterrupted ?? false);
   }
 
   /** Whether nobody will use its call's result. */
   get isFutile(): boolean {
-    return this.isTainted || this.#phase === "stuck" || isAborted(this.signal);
+    return this.isTainted || this.#phase === "stuck" || this.isInterrupted;
   }
 
   /** Whether its call may have returned at an abort, with its work half done. It may use an enclosing call's signal. */
@@ -64,19 +87,31 @@ export class ActiveStep {
     return wasAbortSeen(this.takenSignal) || (this.parent?.hasSeenAbort ?? false);
   }
 
-  /** Whether its promise went directly to `Promise.race`. Only the call stack tells that from `Promise.all`. */
-  get isRaced(): boolean {
-    return RACE_FRAME.test(this.awaitedAt?.stack ?? "");
-  }
-
   /** This step, and all steps whose calls cannot end before it. */
   get blocked(): Set<ActiveStep> {
     const steps = new Set<ActiveStep>([this]);
     for (const step of steps) {
-      for (const dependent of step.#dependents)
-        if (dependent.#phase === "calling") steps.add(dependent);
+      for (const dependent of step.#dependents) if (dependent.isCalling) steps.add(dependent);
     }
     return steps;
+  }
+
+  /** Aborted with the handler's signal, and by {@link interrupt}. It is costly, so it is created on demand. */
+  signalWithin(handler: AbortSignal): AbortSignal {
+    if (this.#signal) return this.#signal;
+    this.#controller = new AbortController();
+    if (this.#interruption) this.#controller.abort(this.#interruption);
+    const outer = this.parent?.signalWithin(handler) ?? handler;
+    return (this.#signal = AbortSignal.any([this.#controller.signal, outer]));
+  }
+
+  interrupt(reason: Error): void {
+    this.#interruption ??= reason;
+    this.#controller?.abort(reason);
+  }
+
+  isInside(outer: ActiveStep): boolean {
+    return this.parent === outer || (this.parent?.isInside(outer) ?? false);
   }
 
   call(work: () => unknown): Promise<CallEnding> {
@@ -97,52 +132,19 @@ export class ActiveStep {
   }
 
   addDependent(step: ActiveStep): void {
-    if (this.#isAbandoned) step.markStuck();
+    if (this.#neverSettles) step.markStuck();
     else this.#dependents.push(step);
   }
 
   /** Its promise will never settle. */
-  abandon(): void {
-    this.#isAbandoned = true;
+  leaveUnsettled(): void {
+    this.#neverSettles = true;
     for (const step of this.#dependents) step.markStuck();
   }
 
   markStuck(): void {
-    if (this.#phase !== "calling") return;
+    if (!this.isCalling) return;
     this.#phase = "stuck";
     this.#endCall!({ kind: "stuck" });
-  }
-}
-
-/** Reports who awaits it. Otherwise a failed step would wait for a sibling whose call waits for that step. */
-export class StepPromise extends Promise<unknown> {
-  onAwait: (() => void) | undefined;
-  /** Runs synchronously inside `await` and the combinators, which call `then` only later. */
-  onAdopt: (() => void) | undefined;
-
-  static {
-    Object.defineProperty(this.prototype, "constructor", {
-      get(this: StepPromise) {
-        this.onAdopt?.();
-        return StepPromise;
-      },
-    });
-  }
-
-  static override get [Symbol.species]() {
-    return Promise;
-  }
-
-  override then<A = unknown, B = never>(
-    onValue?: ((value: unknown) => A | PromiseLike<A>) | null,
-    onError?: ((error: unknown) => B | PromiseLike<B>) | null,
-  ): Promise<A | B> {
-    this.onAwait?.();
-    // The built-in `then` reads the constructor too.
-    const { onAdopt } = this;
-    this.onAdopt = undefined;
-    const derived = super.then(onValue, onError);
-    this.onAdopt = onAdopt;
-    return derived;
   }
 }

@@ -36,7 +36,7 @@ import type { Handover, Row } from "./row.js";
 import type { Schema } from "./schema.js";
 import type { Loaded } from "./state.js";
 import type { Suspension } from "./step-policy.js";
-import type { StepLog } from "./steps.js";
+import type { StepLog } from "./step-requests.js";
 import { HOLD_MS_MAX, type Stragglers } from "./stragglers.js";
 import { monotonicMs } from "./time.js";
 import { inSpan, isTracing } from "./tracing.js";
@@ -51,7 +51,7 @@ const FATAL: readonly Outcome["outcome"][] = [
   "step_failed",
 ];
 /** The outcomes that use no attempt. */
-const WAITING: readonly Outcome["outcome"][] = ["unavailable", "no_capacity"];
+const WAITING: readonly Outcome["outcome"][] = ["unavailable", "no_capacity", "diverged"];
 /** The longest delay that a node accepts. The next attempt waits for the rest of a step's backoff. */
 const DELAY_MS_MAX = 86_400_000;
 /** A report may have 1.5 MiB, which includes a few fields around its outcomes. */
@@ -108,14 +108,18 @@ export class Call implements CallView {
   #timeout: Timeout | undefined;
   /** Set once the outcomes no longer depend on the handler. */
   #isDecided = false;
+  /** How long it may take. A step's timeout can extend that. */
+  #allowedMs: number;
 
   constructor(
     private readonly host: CallHost,
     readonly handler: Handler,
     readonly events: readonly LeasedEvent[],
-    readonly stepLog: StepLog,
+    readonly stepLog: StepLog & { holdUntil(deadline: number): void },
     private readonly transaction?: TransactionView,
-  ) {}
+  ) {
+    this.#allowedMs = handler.timeoutMs;
+  }
 
   get db(): unknown {
     return this.transaction?.db;
@@ -151,7 +155,7 @@ export class Call implements CallView {
   }
 
   get deadline(): number {
-    return this.#timeout?.until ?? this.startedAt + this.timeoutMs;
+    return this.#timeout?.until ?? this.startedAt + this.#allowedMs;
   }
 
   get isOverdue(): boolean {
@@ -165,7 +169,7 @@ export class Call implements CallView {
     if (!first) return this.#finish();
     let pending: unknown;
     try {
-      const invoke = () => asHandler(() => this.#invoke(first, 0));
+      const invoke = () => asHandler(first, () => this.#invoke(first, 0));
       pending = inOwnContext(() =>
         isTracing()
           ? inSpan(this.host.service, first.event, () => this.#untilAbandoned(invoke))
@@ -180,6 +184,11 @@ export class Call implements CallView {
       (error: unknown) => this.#finishAfterSteps({ error }),
     );
     return this.#result;
+  }
+
+  allowUntil(deadline: number): void {
+    this.#allowedMs = Math.max(this.#allowedMs, deadline - this.startedAt);
+    this.stepLog.holdUntil(this.deadline);
   }
 
   /** Tells the handler to end. Its result no longer counts. */
@@ -216,8 +225,9 @@ export class Call implements CallView {
     if (this.#timeout) return false;
     const steps = this.#deliveries[0]?.usedSteps;
     const place = steps?.current === undefined ? "" : ` in the step "${steps.current.name}"`;
-    const outcome = steps?.isStalled ? "unavailable" : "timeout";
-    const error = steps?.isStalled
+    const isStalled = Boolean(steps?.requests.nStalled);
+    const outcome = isStalled ? "unavailable" : "timeout";
+    const error = isStalled
       ? `the cluster has taken no step within the handler's timeout of ${this.timeoutMs} ms`
       : `the handler has exceeded its timeout of ${this.timeoutMs} ms${place}`;
     this.#timeout = { outcome, error, until: monotonicMs() + HOLD_MS_MAX };
@@ -333,9 +343,16 @@ export class Call implements CallView {
     const steps = this.#deliveries[0]!.usedSteps;
     if (!thrown) steps?.checkAwaited();
     const ending = steps?.ending;
-    if (!ending) return this.#finish(thrown);
+    if (!ending) return this.#finishWithLastStep(thrown);
     this.hasReturned = true;
-    return (this.#result = ending.then(() => this.#finish(thrown)));
+    return (this.#result = ending.then(() => this.#finishWithLastStep(thrown)));
+  }
+
+  /** Only an ack can carry a workflow's last step. */
+  #finishWithLastStep(thrown?: { error: unknown }): Outcome[] | Promise<Outcome[]> {
+    const outcomes = this.#finish(thrown);
+    const recording = !outcomes[0]?.turn && this.#deliveries[0]!.usedSteps?.recordLast();
+    return recording ? (this.#result = recording.then(() => outcomes)) : outcomes;
   }
 
   #finish(thrown?: { error: unknown }): Outcome[] {
@@ -388,7 +405,7 @@ export class Call implements CallView {
   /** After a finished step, the node counts this attempt as the first. */
   #renewAttempts(): void {
     const first = this.#deliveries[0];
-    if (!first?.usedSteps?.hasProgressed) return;
+    if (!first?.usedSteps?.records?.hasProgressed) return;
     const { attempts } = { ...this.host.plan.options.retry, ...this.handler.policy.retry };
     first.event.is_last_attempt = attempts === 1;
   }

@@ -1,7 +1,7 @@
 // Publishes events, asks for replies, and reads keys with their states and entries.
 
 import { ClientMap, type CommittedMap } from "./committed-map.js";
-import { isInHandler } from "./context.js";
+import { eventHandledWith, isInHandler } from "./context.js";
 import { limitOf } from "./entries.js";
 import { AskError, AskedByHandler, DataError, RequestError } from "./errors.js";
 import {
@@ -612,7 +612,9 @@ export class Client {
   }
 
   async #cancel(service: ServiceRef, target: object, options: CancelOptions): Promise<Cancelled> {
-    const except = options.except && { topic: options.except.topic, offset: options.except.offset };
+    // Without `except`, a node that needs no credentials takes a handler for an operator.
+    const spared = options.except ?? (options.force ? undefined : eventHandledWith(this));
+    const except = spared && { topic: spared.topic, offset: spared.offset };
     const path = route`/v1/services/${nameOf(service)}/cancellations`;
     const body = stringify({ ...target, except, force: options.force });
     const response = await this.#send<CancelResponse>(

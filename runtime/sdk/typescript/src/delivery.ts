@@ -5,7 +5,7 @@ import { type Ask, AskBuilder } from "./ask.js";
 import { CallMap, type KeyMap } from "./call-maps.js";
 import type { Cancelled, Client } from "./client.js";
 import type { EmitOptions, HookCx, Item, StateCx } from "./cx.js";
-import { Unstorable, describe } from "./errors.js";
+import { Diverged, Unstorable, describe } from "./errors.js";
 import { type EventType, type RawEvent, encodeEvent, encodeRaw } from "./event.js";
 import { encodeInput } from "./input.js";
 import { type Key, keyText } from "./key.js";
@@ -28,8 +28,9 @@ import { CallReader, type ReadHost } from "./reader.js";
 import type { Row } from "./row.js";
 import type { Schema } from "./schema.js";
 import { wasAbortSeen, watched } from "./seen-abort.js";
+import type { StepHost, SteppingCall } from "./step-caller.js";
 import type { Suspension } from "./step-policy.js";
-import { type AnyStepOptions, type StepHost, type SteppingCall, Steps } from "./steps.js";
+import { type AnyStepOptions, Steps } from "./steps.js";
 import {
   type ServiceRef,
   type Ticket,
@@ -125,7 +126,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   }
   get signal() {
     const step = this.#steps?.enclosing;
-    const signal = watched(step?.signal ?? this.#call.signal);
+    const signal = watched(step?.signalWithin(this.#call.signal) ?? this.#call.signal);
     (step ?? this).takenSignal = signal;
     return signal;
   }
@@ -210,7 +211,8 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     const { run, workflow } = this.event.activation;
     const text = `run ${JSON.stringify(run)} of workflow ${workflow}: ${describe(cause)}`;
     // Many `unstorable` events would open the circuit breaker, which retries them instead of pausing their runs.
-    return { outcome: "step_failed", error: new Unstorable(text, { cause }) };
+    const outcome = cause instanceof Diverged ? "diverged" : "step_failed";
+    return { outcome, error: new Unstorable(text, { cause }) };
   }
 
   header(name: string): string | undefined {

@@ -104,6 +104,9 @@ export class RunError extends Error {
 /** The library refuses an emitted event, a timer, a reply, an ask, an entry or a step. With `pause_key`, that pauses the key. */
 export class Unstorable extends Fatal {}
 
+/** The code does not fit what was recorded. A workflow run then waits for code that does. */
+export class Diverged extends Unstorable {}
+
 /** Throw this from a handler to settle the event and discard its changes, without a retry or a dead letter. */
 export class Skip extends Error {
   override readonly name = "Skip";

@@ -94,9 +94,11 @@ export type { ServiceRef, HasTicket, Ticket, TicketOptions } from "./ticket.js";
 export type { Duration } from "./time.js";
 export type { ResultOf, RunHandle } from "./workflow/handle.js";
 export type {
+  AskHandle,
   AskOptions,
   OnceCx,
   ReceiveOptions,
+  Selected,
   Signal,
   Workflow,
   WorkflowOptions,

@@ -13,7 +13,7 @@ import { ReadModels } from "./read-models.js";
 import { Registry } from "./registry.js";
 import type { AnyService } from "./service.js";
 import { type ClientOptions, Settings } from "./settings.js";
-import type { StepProbe } from "./steps.js";
+import type { StepProbe } from "./step-caller.js";
 import { type ServiceRef, nameOf } from "./ticket.js";
 import { type Duration, millis, monotonicMs } from "./time.js";
 import { Transport } from "./transport.js";

@@ -17,6 +17,7 @@ const ENDINGS: Record<Outcome["outcome"], string> = {
   unavailable: "again",
   timeout: "again",
   unreadable_state: "again",
+  diverged: "again",
   dead_letter: "dead",
   step_failed: "dead",
   undecodable: "dead",

@@ -15,7 +15,7 @@ import type { ReadModels } from "./read-models.js";
 import type { Registry } from "./registry.js";
 import { Reporter } from "./reporter.js";
 import type { RunHost } from "./run.js";
-import type { StepProbe } from "./steps.js";
+import type { StepProbe } from "./step-caller.js";
 import { Stragglers } from "./stragglers.js";
 import { type Subscriber, Subscription, WAIT_MS } from "./subscription.js";
 import { Supervisor } from "./supervisor.js";

@@ -182,7 +182,7 @@ export class Plan {
     if (topic.startsWith("tidings.timers.")) {
       // An early signal that has expired is redriven in this topic.
       if (!isReserved(type))
-        return [...(this.#typed.get(type)?.values() ?? [])].find(({ role }) => role === "signal");
+        return [...(this.#typed.get(type)?.values() ?? [])].find(({ role }) => role);
       if (activation) return this.#wakeHandler;
       return type.startsWith(ANSWERS_PREFIX)
         ? this.answersTo(type.slice(ANSWERS_PREFIX.length))
@@ -267,7 +267,9 @@ export class Plan {
         ...options,
         cancellable: options.cancellable ?? this.options.cancellable ?? true,
       });
-      for (const signal of options.receives ?? []) add(signal, "signal", shared);
+      // A workflow that receives its own start type needs no second handler for it.
+      for (const signal of options.receives ?? [])
+        if (signal.type !== type.type || signal.topic !== type.topic) add(signal, "signal", shared);
     }
     this.#wakeHandler = this.#withTimeout(handlerFor("wake", shared));
   }

@@ -4,6 +4,7 @@ import { setImmediate, setTimeout } from "#platform";
 import { RELEASE } from "./call.js";
 import { type Host, logOf } from "./delivery.js";
 import { RequestError, describe } from "./errors.js";
+import { stringify } from "./json.js";
 import {
   type LeasedEvent,
   type Outcome,
@@ -29,7 +30,7 @@ export const OVERDUE: Outcome = { outcome: "overdue" };
 export interface Finished {
   readonly event: LeasedEvent;
   outcome: Outcome;
-  readonly durationUs?: number;
+  readonly durationUs?: number | undefined;
 }
 
 interface ReporterHost extends Host {
@@ -150,7 +151,10 @@ export class Reporter {
         for (const { event, outcome } of queue.items.slice(0, queue.nSent)) {
           if (queue.isVoid(event)) continue;
           const { emit = [], asks = [], turn } = outcome;
-          const asked = turn?.wait?.requests ?? asks.flatMap(({ requests }) => requests);
+          const losers = turn?.records?.flatMap((record) => record.losers ?? []) ?? [];
+          const asked = [...asks, turn?.wait, ...(turn?.other_waits ?? []), ...losers].flatMap(
+            (ask) => ask?.requests ?? [],
+          );
           registry.check([...emit, ...asked]);
         }
       }
@@ -197,8 +201,13 @@ export class Reporter {
       return this.#drop(queues, fenced);
     // A proxy's limit may be raised before the next attempt.
     const outcome = error.status === 413 && error.code ? "unstorable" : "retry";
+    const step = rejected.outcome.turn?.last_step;
     rejected.outcome = { outcome, error: describe(error) };
-    this.#endReport(queues, 0);
+    if (!step) return this.#endReport(queues, 0);
+    // The step has taken effect, and only the ack had its record.
+    const end = () => this.#endReport(queues, 0);
+    const body = stringify({ token: rejected.event.token, step });
+    this.host.subscription.sendStep("record_step", body).then(end, end);
   }
 
   /** The node releases an event once it is missing from `holding`. */

@@ -19,7 +19,7 @@ import {
 import type { Registry } from "./registry.js";
 import { type Finished, OVERDUE, OutcomeQueue, type Reporter } from "./reporter.js";
 import { Row } from "./row.js";
-import type { StepLog } from "./steps.js";
+import type { StepLog } from "./step-requests.js";
 import type { Subscription } from "./subscription.js";
 import { monotonicMs } from "./time.js";
 import type { Slot, Watchdog } from "./watchdog.js";
@@ -262,7 +262,7 @@ export class Run implements StepLog {
       const handler = this.host.plan.handlerOf(event);
       if (!handler || this.#followsFailure(event)) {
         this.#next += 1;
-        this.#record(event, handler ? RELEASE : this.#withoutHandler(event), 0);
+        this.#record(event, handler ? RELEASE : this.#withoutHandler(event));
         continue;
       }
       if (event.key !== this.events[this.#next - 1]?.key || event.state || !this.#row)
@@ -327,8 +327,8 @@ export class Run implements StepLog {
     });
   }
 
-  /** Returns the outcome that counts. */
-  #record(event: LeasedEvent, outcome: Outcome, durationUs: number): Outcome {
+  /** Returns the outcome that counts. A duration tells the node that the handler of a released event had begun. */
+  #record(event: LeasedEvent, outcome: Outcome, durationUs?: number): Outcome {
     if (this.#followsFailure(event)) outcome = RELEASE;
     if (outcome.outcome !== "ack" && outcome.outcome !== "skip") this.#failedKey = event.key;
     this.#finished.push({ event, outcome, durationUs });

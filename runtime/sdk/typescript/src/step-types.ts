@@ -101,9 +101,15 @@ export interface StepOptions {
   backoff?: { first?: Duration; last?: Duration };
   /**
    * Fails a call that takes longer, with an unknown outcome. Read `cx.signal` inside the call and pass it on. A call
-   * that finishes regardless keeps its result, unless it listened for the abort or saw `aborted` as true.
+   * that finishes regardless keeps its result, unless it listened for the abort or saw `aborted` as true. If the
+   * handler has less time left, its attempt is extended.
    */
   timeout?: Duration;
+  /**
+   * Marks a step that a deploy adds to a workflow, so that open runs call it even if they are already past this point.
+   * Without it, they pause, because the step might be a renamed one. Other handlers ignore it.
+   */
+  added?: boolean;
 }
 
 /** The part of a context that runs steps. Batch handlers and dead-letter reactions do not have it. */
@@ -118,7 +124,10 @@ export interface HasSteps {
    * ```
    *
    * - A result is found by its `name`, so steps may run concurrently, and a deploy may reorder them. In a loop, give
-   *   each iteration its own name. Steps may be nested: wrap a race in a step, and each attempt has the same winner.
+   *   each iteration its own name. Steps may be nested.
+   * - Every attempt gets concurrent results in the order in which they first finished, so `Promise.race` over steps keeps
+   *   its winner. A loser that is still running when the handler returns is abandoned: `cx.signal` is aborted inside it,
+   *   and it is never called again.
    * - The call runs again if its process crashes before the commit. So it gets an idempotency `key` of 32 hex digits,
    *   which is stable across attempts.
    * - Only the result is kept, so do not assign outer variables in the call. It cannot change the state, maps or timers,
@@ -127,7 +136,7 @@ export interface HasSteps {
    *   never settles**, and the next attempt starts the handler again. So `catch`, `finally` and `using` around the step
    *   do not run. Acquire locks and connections inside the call, or release them when `cx.signal` is aborted.
    * - Running sibling steps finish before the attempt ends, and before `StepFailed` is thrown.
-   * - Do not race a step against your own timer, because a retry may see another winner. Use the `timeout` option.
+   * - Do not race a step against your own timer, because the attempt fails if the timer wins. Use the `timeout` option.
    * - A finished step resets its event's attempts. The handler's timeout covers all steps of one attempt.
    *
    * The event fails without a retry if a call makes a forbidden change, if a name is not 1 to 128 bytes long or is used

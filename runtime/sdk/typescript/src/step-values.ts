@@ -1,13 +1,24 @@
 // Encodes and decodes step results, and derives input hashes and idempotency keys.
 
-import { builtin, utf8Length } from "#platform";
+import { sha256, utf8Length } from "#platform";
 import { DataError } from "./errors.js";
 import { type Json, isRecord, isSameJson, stringify, toJson } from "./json.js";
 import { compareUtf8 } from "./key.js";
 import { type Schema, decode, encodeOutput } from "./schema.js";
 import { rejectRename } from "./unknown-fields.js";
 
+export const NAME_BYTES_MAX = 128;
 export const RESULT_BYTES_MAX = 1 << 20;
+/** The hash of the input `"tidings.patch"`, which marks a patch that a run has taken. */
+export const PATCH_HASH = "20dec4309a0f2f5a";
+
+/** Returns why this cannot name a step or another operation. */
+export function problemOfName(name: unknown): string | undefined {
+  if (typeof name !== "string" || !name.isWellFormed()) return "must be a well-formed string";
+  const nBytes = utf8Length(name);
+  if (nBytes >= 1 && nBytes <= NAME_BYTES_MAX) return undefined;
+  return `has ${nBytes} bytes; it needs 1 to ${NAME_BYTES_MAX}`;
+}
 
 export function idempotencyKey(prefix: string, name: string): string {
   return sha256(`${prefix}\n${name}`).slice(0, 32);
@@ -94,11 +105,4 @@ function canonical(json: Json): string {
   if (Array.isArray(json)) return `[${json.map(canonical).join(",")}]`;
   const names = Object.keys(json).sort(compareUtf8);
   return `{${names.map((name) => `${JSON.stringify(name)}:${canonical(json[name]!)}`).join(",")}}`;
-}
-
-/** It is set on first use, because a program that only publishes may have no such module. */
-let hash: typeof import("node:crypto").hash | undefined;
-
-export function sha256(text: string): string {
-  return (hash ??= builtin("node:crypto").hash)("sha256", text, "hex");
 }

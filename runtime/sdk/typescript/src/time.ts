@@ -1,6 +1,6 @@
 // Durations, the monotonic clock, and waiting.
 
-import { clearTimeout, readClock, setImmediate, setTimeout } from "#platform";
+import { afterMicrotasks, clearTimeout, readClock, setTimeout } from "#platform";
 
 /** A timer for a longer time would fire at once. */
 const TIMER_MS_MAX = 2 ** 31 - 1;
@@ -97,14 +97,17 @@ export class Alarm {
   }
 }
 
-let turn: Promise<void> | undefined;
+let idlers: (() => void)[] = [];
 
-/** Resolves in the event loop's next turn. All waiters resume together, so their requests share a system call. */
-export function nextTurn(): Promise<void> {
-  return (turn ??= new Promise((resolve) =>
-    setImmediate(() => {
-      turn = undefined;
-      resolve();
-    }),
-  ));
+/** Runs a callback once all promise reactions have run, including those that they cause. It must not throw. */
+export function whenIdle(run: () => void): void {
+  if (idlers.push(run) === 1) void Promise.resolve().then(awaitLastMicrotask);
+}
+
+function awaitLastMicrotask(): void {
+  const due = idlers;
+  idlers = [];
+  afterMicrotasks(() => {
+    for (const run of due) run();
+  });
 }

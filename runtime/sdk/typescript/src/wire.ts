@@ -10,11 +10,18 @@ export interface components {
             cancelling?: boolean | undefined;
             input: Json;
             key_prefix: string;
+            losing_asks?: string[] | undefined;
             next_records?: string | undefined;
             next_signals?: string | undefined;
+            now_ms: number;
+            other_waits?: components["schemas"]["OpenWait"][] | undefined;
             records: components["schemas"]["JournalRecord"][];
             run: string;
             signals: components["schemas"]["Signal"][];
+            step_keys?: {
+                [key: string]: string;
+            } | undefined;
+            steps_opened?: boolean | undefined;
             wait?: components["schemas"]["OpenWait"] | undefined;
             workflow: string;
         };
@@ -212,7 +219,9 @@ export interface components {
             skip_if_running?: boolean | undefined;
         };
         JournalRecord: {
+            abandoned?: boolean | undefined;
             answers?: components["schemas"]["RecordedAnswer"][] | undefined;
+            duration_ms?: number | undefined;
             error?: string | undefined;
             input_hash?: string | undefined;
             kind: components["schemas"]["OperationKind"];
@@ -338,9 +347,9 @@ export interface components {
             until_ms?: number | undefined;
         };
         /** @enum {string} */
-        OperationKind: "step" | "once" | "sleep" | "receive" | "ask";
+        OperationKind: "step" | "once" | "sleep" | "receive" | "ask" | "select";
         /** @enum {string} */
-        OperationKindInput: "step" | "once" | "sleep" | "receive" | "ask";
+        OperationKindInput: "step" | "once" | "sleep" | "receive" | "ask" | "select";
         /** @enum {string} */
         OperationState: "succeeded" | "failed" | "timed_out" | "cancelled" | "running" | "retrying" | "waiting" | "woken";
         Outcome: {
@@ -375,7 +384,7 @@ export interface components {
             unreached_steps?: string[] | undefined;
         };
         /** @enum {string} */
-        OutcomeKind: "ack" | "retry" | "dead_letter" | "skip" | "timeout" | "undecodable" | "unstorable" | "unreadable_state" | "unavailable" | "step_retry" | "step_failed" | "no_capacity" | "checkpoint" | "release" | "overdue";
+        OutcomeKind: "ack" | "retry" | "dead_letter" | "skip" | "timeout" | "undecodable" | "unstorable" | "unreadable_state" | "diverged" | "unavailable" | "step_retry" | "step_failed" | "no_capacity" | "checkpoint" | "release" | "overdue";
         PlanRequest: {
             batch?: components["schemas"]["BatchingRequest"] | undefined;
             broadcast?: boolean | undefined;
@@ -417,6 +426,9 @@ export interface components {
         RecordInput: {
             cancelled?: boolean | undefined;
             kind: components["schemas"]["OperationKindInput"];
+            losers?: components["schemas"]["WaitInput"][] | undefined;
+            n_asks?: number | undefined;
+            n_emitted?: number | undefined;
             name: string;
             signal?: string | undefined;
             timed_out?: boolean | undefined;
@@ -464,6 +476,7 @@ export interface components {
         RunStatus: "queued" | "running" | "waiting" | "retrying" | "paused" | "cancelling" | "completed" | "failed" | "cancelled";
         Signal: {
             data: Json;
+            leftover?: boolean | undefined;
             place: string;
             sent_ms: number;
             ticket?: string | undefined;
@@ -489,6 +502,7 @@ export interface components {
             version: number;
         };
         Step: {
+            abandoned?: boolean | undefined;
             attempt: number;
             calls: number;
             duration_ms: number;
@@ -506,6 +520,7 @@ export interface components {
             state: components["schemas"]["StepState"];
         };
         StepInput: {
+            abandoned?: boolean | undefined;
             after_failure?: boolean | undefined;
             calls?: number | undefined;
             duration_ms: number;
@@ -546,6 +561,8 @@ export interface components {
             cancellation_raised?: boolean | undefined;
             ending: components["schemas"]["TurnEnding"];
             error?: string | undefined;
+            last_step?: components["schemas"]["StepInput"] | undefined;
+            other_waits?: components["schemas"]["WaitInput"][] | undefined;
             records?: components["schemas"]["RecordInput"][] | undefined;
             replies?: components["schemas"]["SignalReplyRequest"][] | undefined;
             steps?: components["schemas"]["StepInput"][] | undefined;

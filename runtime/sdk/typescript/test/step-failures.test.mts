@@ -177,6 +177,15 @@ suite("sagas", () => {
     }
   });
 
+  test("a step's timeout extends its handler's", async (t) => {
+    const ship = async (cx: Cx) => {
+      await cx.step("pack", () => sleep(700, 1, { signal: cx.signal }), { timeout: "1m" });
+      await cx.step("ship", () => 1);
+    };
+    const { attempt } = await saga(t, ship, { timeout: "500ms" });
+    assert.equal((await attempt()).outcome, "ack");
+  });
+
   test("no step starts after the handler's timeout", async (t) => {
     const ship = async (cx: Cx) => {
       await cx.step("pack", () => sleep(700));
@@ -281,6 +290,71 @@ suite("sagas", () => {
       assert.equal(journal(), "ship succeeded");
     });
   }
+
+  test("a timer's branch that first awaits another step is retried too", async (t) => {
+    const branches: string[] = [];
+    const { node, attempt } = await saga(t, async (cx) => {
+      const timer = Promise.withResolvers<string>();
+      let phase = "racing";
+      const slow = cx.step("slow", async () => {
+        await nextTurn();
+        timer.resolve("timer");
+        await until(() => phase === "branching");
+        return "step";
+      });
+      const other = cx.step("other", () => until(() => phase === "decided"));
+      const branch = await Promise.race([slow, timer.promise]);
+      phase = "decided";
+      await other;
+      phase = "branching";
+      await cx.step(branch, () => branches.push(branch));
+    });
+    assert.match((await attempt()).error, /"slow" was still running in a race/);
+    assert.equal(node.steps[0]!.at(-1).name, "slow");
+    assert.equal((await attempt({ attempt: 2 })).outcome, "ack");
+    assert.deepEqual(branches, ["step"]);
+  });
+
+  test("a timer that beats the opening does not take another branch than the record", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    const branches: unknown[] = [];
+    const shop = service("counter").on(Add.withoutReply(), async (_, cx) => {
+      const branch = await Promise.race([cx.step("ship", () => "step"), sleep(1, "timer")]);
+      await cx.step(branch, () => branches.push(branch));
+    });
+    node.steps[0] = [{ name: "ship", state: "succeeded", started_ms: 0, duration_ms: 0 }];
+    let nOpens = 0;
+    node.intercept = ({ path }) => path.endsWith("/open") && ++nOpens === 1 && problem(503, "busy");
+    node.start(shop);
+    node.grant(add("a", 1, { has_steps: true }));
+    assert.deepEqual([await node.settled(), branches], [["retry"], []]);
+  });
+
+  test("a retry gets concurrent results in the order in which they finished", async (t) => {
+    const orders: string[] = [];
+    const { attempt } = await saga(t, async (cx) => {
+      let order = "";
+      const quote = (name: string, after: string) =>
+        cx.step(name, () => until(() => order === after)).then(() => (order += name));
+      await Promise.all([quote("a", "cb"), quote("b", "c"), quote("c", "")]);
+      orders.push(order);
+    });
+    for (const n of [1, 2]) await attempt({ attempt: n });
+    assert.deepEqual(orders, ["cba", "cba"]);
+  });
+
+  test("a race keeps its winner, and its loser is aborted and never called again", async (t) => {
+    const seen: unknown[] = [];
+    const { node, attempt } = await saga(t, async (cx) => {
+      const slow = cx.step("slow", () => hang(cx).finally(() => seen.push("aborted")));
+      seen.push(await Promise.race([slow, cx.step("fast", () => "fast")]));
+      await nextTurn();
+      await cx.step("book", () => 1);
+    });
+    for (const n of [1, 2]) assert.equal((await attempt({ attempt: n })).outcome, "ack");
+    assert.deepEqual(seen, ["fast", "aborted", "fast"]);
+    assert.equal(node.steps[0]!.at(-1).abandoned, true);
+  });
 
   test("steps that start together and win their races need no retry", async (t) => {
     const { attempt } = await saga(t, (cx) =>

@@ -2,11 +2,13 @@
 
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
+import { once } from "node:events";
 import { type TestContext, suite, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Cx, Fatal, type Policy, StepFailed, service } from "tidings";
 import { testCx } from "tidings/testing";
 import { z } from "zod";
+import { StepRecords } from "../dist/step-records.js";
 import { ScriptedNode, add, offsetOf, problem } from "./scripted-node.mts";
 import { Add, until } from "./support.mts";
 
@@ -61,6 +63,73 @@ suite("steps", () => {
     assert.equal(input_hash, sha256(canonical).slice(0, 16));
     assert.equal(result, sha256("p0\ncharge").slice(0, 32));
   });
+
+  test("a finished step lasts at least 1 ms, and ends after the previous one", async (t) => {
+    const node = await running(t, async (cx) => {
+      await Promise.all([..."abc"].map((name) => cx.step(name, () => 1)));
+      await cx.step("outer", () => cx.step("inner", () => 1));
+    });
+    // An earlier attempt has run ahead of the clock, so no time passes between these steps.
+    const ahead = Date.now() + 3_600_000;
+    node.steps[0] = [recorded("earlier", { started_ms: ahead - 1, duration_ms: 1 })];
+    await outcomeOf(node, { has_steps: true });
+    const spans = node.steps[0].map(({ name, started_ms, duration_ms }) => [
+      name,
+      [started_ms - ahead, started_ms + duration_ms - ahead],
+    ]);
+    assert.deepEqual(Object.fromEntries(spans), {
+      earlier: [-1, 0],
+      a: [0, 1],
+      b: [0, 2],
+      c: [0, 3],
+      inner: [3, 4],
+      outer: [3, 5],
+    });
+  });
+
+  test("so does a step that takes no time on the cluster's clock", (t) => {
+    const records = new StepRecords({ key_prefix: "", steps: [], now_ms: 0 });
+    t.mock.method(records, "nowMs", () => 7);
+    assert.equal(records.takeEndMs(records.startMs()), 8);
+  });
+
+  test("a release has a duration only if its handler has begun", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    const begun = Promise.withResolvers<void>();
+    const jobs = service("counter").on(Add.withoutReply(), (_, cx) => {
+      begun.resolve();
+      return once(cx.signal, "abort").then(swallow);
+    });
+    node.start(jobs);
+    node.grant(add("a", 1), add("a", 2));
+    await begun.promise;
+    node.notify("cancel", { service: "counter", token: node.tokens[0] });
+    assert.deepEqual(await node.settled(), ["release", "release"]);
+    assert.deepEqual(
+      node.outcomes.map((outcome) => "duration_us" in outcome),
+      [true, false],
+    );
+  });
+
+  for (const place of ["steps", "journal"]) {
+    test(`an abandoned step in the ${place} extends the attempt by its duration`, async (t) => {
+      const node = await ScriptedNode.listen(t);
+      const counter = service("counter", { timeout: "2s" }).workflow(Add, async (_, wf) => {
+        // Only a timer that the library cannot see can have abandoned it.
+        void wf.step("slow", never);
+        await sleep(2_500, undefined, { signal: wf.signal });
+        return 1;
+      });
+      node.start(counter);
+      const slow = { name: "slow", state: "failed", abandoned: true, duration_ms: 600_000 };
+      const records = place === "journal" ? [{ ...slow, kind: "step" }] : [];
+      if (place === "steps") node.steps[0] = [recorded("slow", slow)];
+      const run = { run: "r", workflow: Add.type, input: { key: "a", by: 1 }, key_prefix: "p" };
+      const activation = { ...run, now_ms: 1, records, signals: [] };
+      const { outcome } = await outcomeOf(node, { activation, has_steps: place === "steps" });
+      assert.equal(outcome, "ack");
+    });
+  }
 
   test("a failure after a new record is the last one only if the handler has one attempt", async (t) => {
     async function stumble(cx: Cx) {
@@ -304,6 +373,21 @@ suite("steps", () => {
     stopping.resolve();
     await stopped;
     assert.deepEqual(await node.settled(), ["release"]);
+  });
+
+  test("each cancellation through a handler's context spares its event", async (t) => {
+    const node = await running(t, async (cx) => {
+      await cx.cancelKey("other", "a");
+      await cx.cancelEvent("other", "id", { topic: "counts" });
+      await cx.client.cancelKey("other", "a");
+      await cx.client.workflowRun("other", Add, "a", "id").cancel();
+    });
+    await outcomeOf(node);
+    const cancellations = node.requests.filter(({ path }) => path.endsWith("/cancellations"));
+    assert.deepEqual(
+      cancellations.map(({ body }) => body.except),
+      Array(4).fill({ topic: "counts", offset: 0 }),
+    );
   });
 
   test("the hook of a batch has no steps", async (t) => {

@@ -13,7 +13,6 @@ import * as replies from "../dist/postgres/replies.js";
 import * as state from "../dist/state.js";
 import * as stepRecords from "../dist/step-records.js";
 import * as stepValues from "../dist/step-values.js";
-import * as steps from "../dist/steps.js";
 import { runToken } from "../dist/workflow/handle.js";
 
 const vectors = JSON.parse(readFileSync(new URL("../../vectors.json", import.meta.url), "utf8"));
@@ -42,7 +41,7 @@ test("limits match the shared vectors", () => {
     ENTRY_NAME_BYTES_MAX: entries.ENTRY_NAME_BYTES_MAX,
     TIMER_NAME_BYTES_MAX: delivery.TIMER_NAME_BYTES_MAX,
     TICKET_GROUPS_MAX: delivery.TICKET_SERVICES_MAX,
-    STEP_NAME_BYTES_MAX: steps.NAME_BYTES_MAX,
+    STEP_NAME_BYTES_MAX: stepValues.NAME_BYTES_MAX,
     STEP_RESULT_BYTES_MAX: stepValues.RESULT_BYTES_MAX,
     EVENT_STEPS_MAX: stepRecords.STEPS_MAX,
   });

@@ -33,6 +33,13 @@ service("typed", COUNT).workflow(Add, { receives: [Stop, Quote] }, async (add, w
   // @ts-expect-error: it declares no reply
   await wf.ask("ask", "other", Stop, add);
   (await wf.askAllSettled("all", "other", Add, [add])) satisfies (number | AskFailed)[];
+  const quote = wf.ask("quote", "other", Add, add);
+  const first = await wf.select("first", { quote, stop: wf.receive("stop", Stop) });
+  // @ts-expect-error: it may be the quote
+  first.value.data;
+  if (first.name === "quote") first.value satisfies number;
+  else await quote.cancel();
+  (await wf.join(quote, wf.sleep("nap", 1), wf.uuid("id"))) satisfies [number, void, string];
   // @ts-expect-error: a date needs a schema
   await wf.once("date", (cx) => cx.now());
   (await wf.once("date", (cx) => cx.now(), { result: z.coerce.date() })) satisfies Date;

@@ -206,7 +206,8 @@ suite("replay", () => {
   test("a deploy may add and reorder steps, and patch in a wait; deadlines stay", async () => {
     const calls: string[] = [];
     const steps = async (wf: Wf, names: string) => {
-      for (const name of names) await wf.step(name, () => calls.push(name));
+      for (const name of names)
+        await wf.step(name, () => calls.push(name), { added: name === "c" });
     };
     const old = await start((wf) => steps(wf, "ab").then(() => nap(wf, "")));
     const patched: Code = async (wf) => {
@@ -352,7 +353,7 @@ suite("replay", () => {
   test("nothing takes effect after a wait has suspended the run", async () => {
     let hasResumed = false;
     const run = await start(async (wf) => {
-      await Promise.race([wf.receive("never", Ping), once(wf.signal, "abort")]);
+      await Promise.race([nextPing(wf, ""), once(wf.signal, "abort")]);
       hasResumed = true;
       await Promise.all([wf.once("add", (cx) => (cx.state += 1)), wf.step("too late", () => 1)]);
     });
@@ -365,6 +366,7 @@ suite("replay", () => {
       ],
       [true, "waiting", undefined, 0],
     );
+    assert.match(logger.text, /began after the function had stopped.*timeout option/);
   });
 });
 
@@ -391,7 +393,7 @@ suite("starts and signals", () => {
   });
 
   test("ifRunning skips a second start, and names the open run", async () => {
-    const { key, id } = await start(nap);
+    const { key, id } = await node.startWorkflow(flows, Single, { key: "single" });
     await assert.rejects(node.ask(flows, Single, { key }), {
       outcome: "failed",
       message: new RegExp(id),
@@ -573,7 +575,7 @@ suite("failures", () => {
 
   test("so can a run whose new step fails before its open wait", async () => {
     const run = await start(nap);
-    codes.set(run.key, (wf) => wf.step("added", refuse).then(() => nap(wf, "")));
+    codes.set(run.key, (wf) => wf.step("added", refuse, { added: true }).then(() => nap(wf, "")));
     await run.cancel();
     await assert.rejects(run.result(), { status: "cancelled" });
   });
@@ -780,7 +782,7 @@ suite("a broken rule pauses the run, names it, and commits nothing", () => {
   const rules: Record<string, [Code, RegExp]> = {
     "a repeated name": [(wf) => step(wf).then(() => sleep(wf, "a")), /used twice/],
     "two waits": [(wf) => Promise.race([sleep(wf), nextPing(wf, "")]), /one thing at a time/],
-    "a step beside a wait": [(wf) => Promise.all([sleep(wf), step(wf)]), /one thing at a time/],
+    "a step beside a wait": [(wf) => Promise.all([nap(wf, ""), step(wf)]), /one thing at a time/],
     "a wait beside a step": [(wf) => Promise.all([step(wf), sleep(wf)]), /overlap or be inside/],
     "a wait in a step": [(wf) => wf.step("a", () => sleep(wf)), /overlap or be inside/],
     "an emit in a step": [(wf) => wf.step("a", () => wf.emit("b", Noted, "")), /inside the step/],
@@ -799,7 +801,10 @@ suite("a broken rule pauses the run, names it, and commits nothing", () => {
     "Fatal in a once": [(wf) => wf.once("b", refuse), /threw Fatal/],
     "a reserved timer": [(wf) => wf.once("b", (cx) => cx.cancelTimer("tidings.wake")), /reserved/],
     "an unawaited wait": [async (wf) => void sleep(wf), /missing await/],
-    "an unawaited wait before I/O": [(wf) => new Promise(() => void sleep(wf)), /missing await/],
+    "an unawaited wait before a restart": [
+      (wf) => (void sleep(wf), wf.continueAsNew({ key: wf.key })),
+      /missing await/,
+    ],
     "an unawaited step": [async (wf) => void step(wf), /await every step/],
     "an undeclared signal": [(wf) => wf.receive("a", Forget as never), /cannot receive forget.v1/],
     "a deadlock": [(wf) => wf.ask("a", flows, Start, { key: wf.key }), /deadlock/],

@@ -11,9 +11,20 @@ export const env: Readonly<Record<string, string | undefined>> = process.env;
 /** The real timers, also while a test of the program fakes the global ones. */
 export const { setTimeout, clearTimeout, setImmediate } = builtin("node:timers");
 
+/** Call it in a microtask. Only Node.js promises that a tick then waits for all the others. */
+export const afterMicrotasks: (run: () => void) => unknown =
+  process.versions.bun || process.versions.deno ? setImmediate : process.nextTick;
+
 export const { inspect, isDeepStrictEqual } = builtin("node:util");
 
-export const { randomUUID } = builtin("node:crypto");
+const { randomUUID, hash } = builtin("node:crypto");
+
+export { randomUUID };
+
+/** In hex. It is asynchronous on the web, so code that a client runs must await it. */
+export function sha256(text: string): string {
+  return hash("sha256", text, "hex");
+}
 
 const { hrtime } = process;
 

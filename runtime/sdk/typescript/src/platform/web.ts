@@ -19,6 +19,8 @@ export function setImmediate(run: () => void): void {
   setTimeout(run);
 }
 
+export const afterMicrotasks = setImmediate;
+
 export function inspect(value: unknown): string {
   return String(value);
 }
@@ -43,6 +45,11 @@ export function isDeepStrictEqual(left: unknown, right: unknown): boolean {
 
 export function randomUUID(): string {
   return crypto.randomUUID();
+}
+
+export async function sha256(text: string): Promise<string> {
+  const digest = new Uint8Array(await crypto.subtle.digest("SHA-256", utf8.encode(text)));
+  return Array.from(digest, (byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
 export function readClock(): number {

@@ -6,7 +6,7 @@ import type { Handler } from "../plan.js";
 import type { Postgres } from "../postgres.js";
 import type { Activity, LeasedEvent, Outcome } from "../protocol.js";
 import type { Registry } from "../registry.js";
-import type { StepLog } from "../steps.js";
+import type { StepLog } from "../step-requests.js";
 import { monotonicMs } from "../time.js";
 import { type InboxEvent, type InboxKey, emitArgument, identity, inboxEvent } from "./emitted.js";
 import { checkReplies, fromColumn, toColumn } from "./replies.js";
@@ -25,7 +25,8 @@ type Outcomes = Map<LeasedEvent, Outcome>;
 
 export class InboxCall implements Work {
   readonly startedAt = monotonicMs();
-  deadline = this.startedAt;
+  /** The end of the database's turn. */
+  #patientUntil = this.startedAt;
   readonly #outcomes: Outcomes = new Map();
   /** The row of each event that was claimed. */
   readonly #rows = new Map<LeasedEvent, InboxKey>();
@@ -49,6 +50,10 @@ export class InboxCall implements Work {
       if (seen.has(key)) this.#outcomes.set(event, RELEASE);
       seen.add(key);
     }
+  }
+
+  get deadline(): number {
+    return this.#call?.deadline ?? this.#patientUntil;
   }
 
   get activity(): Activity | undefined {
@@ -92,7 +97,7 @@ export class InboxCall implements Work {
     const patienceMs = Math.max(this.handler.timeoutMs / 2, PATIENCE_MS_MIN);
     this.#call = call;
     this.#hasStarted ||= call !== undefined;
-    this.deadline = call?.deadline ?? monotonicMs() + patienceMs;
+    this.#patientUntil = monotonicMs() + patienceMs;
     this.run.holdUntil(this.deadline);
   }
 

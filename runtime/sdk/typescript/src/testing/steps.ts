@@ -3,8 +3,9 @@
 import { StepCancelled, StepFailed } from "../errors.js";
 import { type Json, copy, parse, toJson } from "../json.js";
 import type { LeasedEvent, NewStep, OpenedSteps, StoredStep } from "../protocol.js";
-import { isFailure, isFinished } from "../step-records.js";
-import { type StepLog, type StepProbe, failureOf } from "../steps.js";
+import type { StepProbe } from "../step-caller.js";
+import { failureOf, isFailure, isFinished } from "../step-records.js";
+import type { StepLog } from "../step-requests.js";
 import { type Duration, optionalMillis } from "../time.js";
 
 /** A step of one event whose call has run in a test. */
@@ -66,7 +67,12 @@ export class TestProbe implements StepProbe {
     if (outage.nCallsLeft-- > 0 && nowMs - outage.startedMs < outage.lengthMs) throw outage.error;
   }
 
-  finished(service: string, event: LeasedEvent, { name, result = null, error }: StoredStep): void {
+  finished(
+    service: string,
+    event: LeasedEvent,
+    { name, result = null, error, abandoned }: StoredStep,
+  ): void {
+    if (abandoned) return;
     const step = this.#stepOf(service, event, name);
     // A redrive can turn a failure into a success.
     delete step.error;
@@ -130,7 +136,8 @@ export class MemoryStepLog implements StepLog {
   }
 
   async recordStep({ attempt }: LeasedEvent, step: string): Promise<{}> {
-    const { state = "succeeded", ...fields } = parse(step) as NewStep;
+    const fields = parse(step) as NewStep;
+    const state = fields.state ?? (fields.abandoned ? "failed" : "succeeded");
     const record: StoredStep = { ...fields, state, attempt };
     if (isFinished(record)) this.#steps.push(record);
     return {};

@@ -2,7 +2,15 @@
 
 import { utf8Length } from "#platform";
 import type { Delivery } from "../delivery.js";
-import { Fatal, Skip, StepCancelled, StepFailed, Unstorable, describe } from "../errors.js";
+import {
+  Diverged,
+  Fatal,
+  Skip,
+  StepCancelled,
+  StepFailed,
+  Unstorable,
+  describe,
+} from "../errors.js";
 import { encodeInput } from "../input.js";
 import { stringify } from "../json.js";
 import type { Activation, NewStep, StoredStep, Turn } from "../protocol.js";
@@ -16,62 +24,72 @@ const RESULT_BYTES_MAX = 64 << 10;
 /** Beyond this size, sending steps a second time costs more than the node's read. */
 const COPIED_STEPS_BYTES_MAX = 64 << 10;
 
-type Ending = Pick<Turn, "ending" | "wait" | "value" | "error">;
-
 /** Handles any workflow event. One without an activation needs only an ack, and the node then queues or buffers it. */
-export async function handleForWorkflow(definitions: Definitions, cx: Delivery): Promise<void> {
+export function handleForWorkflow(definitions: Definitions, cx: Delivery): Promise<void> | void {
   const { activation } = cx.event;
-  if (!activation) return;
-  try {
-    cx.effects.turn = await activate(definitions, cx, activation);
-  } catch (error) {
-    // A hook that swallowed the error would otherwise commit half an activation.
-    if (error instanceof Unstorable) cx.useSteps().fail({ outcome: "unstorable", error });
-    else cx.fail(error);
-    throw error;
-  }
+  // The node activates only the workflows in this instance's plan.
+  if (activation)
+    return activate(definitions, definitions.get(activation.workflow)!, cx, activation);
 }
 
 /** Runs the function until its next wait or its end. If this throws, nothing commits. */
 async function activate(
   definitions: Definitions,
+  definition: Definition,
   cx: Delivery,
   activation: Activation,
-): Promise<Turn> {
-  // The node activates only the workflows in this instance's plan.
-  const definition = definitions.get(activation.workflow)!;
+): Promise<void> {
   const steps = cx.useSteps();
-  // The event's earlier steps count as recorded, even if this attempt never reaches them.
-  const [records] = await Promise.all([
-    readRecords(cx, activation),
-    cx.event.has_steps && steps.whenEarlierCommitted(),
-  ]);
-  const replay = new Replay(activation, records, steps);
-  const input = orRefuse(
-    "its input does not match the schema; deploy a schema that accepts it",
-    () => decode(definition.type.data, activation.input, "data"),
-  );
-  const stop = await replay.call(() =>
-    definition.call(input, new WorkflowContext(cx, replay, definition, definitions)),
-  );
-  if (steps.isOver) throw steps.suspension?.error ?? cx.signal.reason;
-  if (stop.kind === "aborted") throw stop.error;
-  steps.crashIfTesting();
-  const ending = endingOf(stop, cx, replay, definition);
-  return {
-    ...ending,
-    records: replay.newRecords(),
-    replies: replay.replies,
-    cancellation_raised: replay.cancellation === "raised",
-    // After an earlier attempt's steps, the node reads them all anyway.
-    steps: cx.event.has_steps ? undefined : copiesOf(steps.finished),
-  };
+  try {
+    if (activation.steps_opened) steps.skipOpening(activation.now_ms);
+    // The event's earlier steps count as recorded, even if this attempt never reaches them.
+    if (cx.event.has_steps && !steps.records) await steps.whenEarlierCommitted();
+    const records = activation.next_records
+      ? await readRecords(cx, activation)
+      : activation.records;
+    const replay = new Replay(cx, activation, records);
+    const input = orRefuse(
+      "its input does not match the schema; deploy a schema that accepts it",
+      () => decode(definition.type.data, activation.input, "data"),
+      Diverged,
+    );
+    const stop = await replay.call(() =>
+      definition.call(input, new WorkflowContext(cx, replay, definition, definitions)),
+    );
+    if (steps.ending) await steps.ending;
+    replay.close();
+    if (steps.isOver) throw steps.suspension?.error ?? cx.signal.reason;
+    if (stop.kind === "aborted") throw stop.error;
+    steps.crashIfTesting();
+    cx.effects.turn = turnOf(endingOf(stop, cx, replay, definition), cx, replay);
+  } catch (error) {
+    // A hook that swallowed the error would otherwise commit half an activation.
+    if (error instanceof Unstorable) steps.fail({ outcome: "unstorable", error });
+    else cx.fail(error);
+    throw error;
+  }
 }
 
-function endingOf(stop: Stop, cx: Delivery, replay: Replay, definition: Definition): Ending {
+function turnOf(turn: Turn, cx: Delivery, replay: Replay): Turn {
+  const { lastStep, records } = replay.steps;
+  if (turn.ending !== "cancelled") replay.guard.checkPatches();
+  const newRecords = replay.newRecords();
+  if (newRecords.length > 0) turn.records = newRecords;
+  if (replay.replies.length > 0) turn.replies = replay.replies;
+  if (replay.cancellation === "raised") turn.cancellation_raised = true;
+  if (lastStep !== undefined) turn.last_step = copyOf(records!.get(lastStep)!);
+  const recorded = records?.finished.filter(({ name }) => name !== lastStep);
+  // After an earlier attempt's steps, the node reads them all anyway.
+  if (recorded?.length && !cx.event.has_steps) turn.steps = copiesOf(recorded);
+  return turn;
+}
+
+function endingOf(stop: Stop, cx: Delivery, replay: Replay, definition: Definition): Turn {
   switch (stop.kind) {
-    case "waiting":
-      return { ending: "waiting", wait: stop.wait };
+    case "waiting": {
+      const [wait, ...others] = stop.waits;
+      return { ending: "waiting", wait, other_waits: others.length > 0 ? others : undefined };
+    }
     case "continued":
       return { ending: "continued", value: stop.input };
     case "returned":
@@ -81,8 +99,9 @@ function endingOf(stop: Stop, cx: Delivery, replay: Replay, definition: Definiti
   }
 }
 
-function completion(replay: Replay, { type: { reply } }: Definition, returned: unknown): Ending {
-  replay.checkCaughtUp("its end");
+function completion(replay: Replay, { type: { reply } }: Definition, returned: unknown): Turn {
+  replay.guard.checkCaughtUp("its end");
+  replay.checkUsed();
   const value = reply
     ? orRefuse("cannot encode its result", () => encodeInput(reply, returned ?? null, "result"))
     : null;
@@ -96,7 +115,7 @@ function completion(replay: Replay, { type: { reply } }: Definition, returned: u
 }
 
 /** Rethrows an error that retries or pauses the run instead of ending it. */
-function failure(cx: Delivery, replay: Replay, error: unknown): Ending {
+function failure(cx: Delivery, replay: Replay, error: unknown): Turn {
   if (error instanceof Unstorable || !(error instanceof Fatal || error instanceof Skip))
     throw error;
   if (replay.isUnhandled(error)) {
@@ -107,29 +126,32 @@ function failure(cx: Delivery, replay: Replay, error: unknown): Ending {
     replay.cancelUnreachedWait();
     return { ending: "cancelled", error: describe(error) };
   }
-  replay.checkCaughtUp(`the error "${describe(error)}"`);
+  replay.guard.checkCaughtUp(`the error "${describe(error)}"`);
   if (error instanceof StepCancelled)
     return { ending: "cancelled", error: `the run was cancelled at "${error.step}"` };
   // A failed compensation must not look like a clean cancellation.
   if (replay.cancellation === "raised" && !(error instanceof StepFailed))
     return { ending: "cancelled", error: describe(error) };
+  // A run that diverges instead has not failed.
+  replay.guard.checkPatches();
   const { run, workflow } = replay.activation;
   cx.reportError("a workflow run has failed", error, { run, workflow });
   return { ending: "failed", error: describe(error) };
 }
 
-/** The node takes all of an attempt's steps from a turn, or none. */
 function copiesOf(steps: StoredStep[]): NewStep[] | undefined {
-  const copies: NewStep[] = [];
+  const copies = steps.map(copyOf);
   let nBytes = 0;
-  for (const step of steps) {
-    const { name, state, result, error, input_hash, started_ms, duration_ms } = step;
-    const outcome =
-      state === "succeeded" ? { result } : { error, outcome_unknown: step.outcome_unknown };
-    const copy = { name, state, input_hash, started_ms, duration_ms, ...outcome };
+  for (const copy of copies) {
     nBytes += utf8Length(stringify(copy));
     if (nBytes > COPIED_STEPS_BYTES_MAX) return undefined;
-    copies.push(copy);
   }
   return copies;
+}
+
+function copyOf(step: StoredStep): NewStep {
+  const { name, state, result, error, input_hash, started_ms, duration_ms, outcome_unknown } = step;
+  if (state === "succeeded") return { name, input_hash, started_ms, duration_ms, result };
+  const outcome = step.abandoned ? { abandoned: true } : { state, error };
+  return { name, input_hash, started_ms, duration_ms, outcome_unknown, ...outcome };
 }

@@ -1,12 +1,12 @@
 // A workflow's asks: their requests and their results.
 
+import { sha256 } from "#platform";
 import { encodeRequest } from "../ask.js";
 import type { Delivery } from "../delivery.js";
-import { AskFailed, Unstorable } from "../errors.js";
+import { AskFailed, Diverged, Unstorable } from "../errors.js";
 import type { RequestType } from "../event.js";
 import type { Json } from "../json.js";
 import type { NewAsk, RunRecord } from "../protocol.js";
-import { sha256 } from "../step-values.js";
 import { type Definitions, receives } from "./types.js";
 
 type Requests = NewAsk["requests"];
@@ -26,7 +26,7 @@ export function hashKeys(requests: Requests): string {
 }
 
 export function changedRequests(name: string): Error {
-  return new Unstorable(
+  return new Diverged(
     `the ask "${name}" was sent to other keys or in another order, so its replies would not match; sort the requests, and create new keys with wf.uuid`,
   );
 }

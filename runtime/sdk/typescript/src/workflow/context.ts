@@ -3,13 +3,14 @@
 import { randomUUID } from "#platform";
 import type { EmitOptions } from "../cx.js";
 import type { Delivery } from "../delivery.js";
-import { AskFailed, StepCancelled, Unstorable } from "../errors.js";
+import { AskFailed, Diverged, StepCancelled, Unstorable } from "../errors.js";
 import { type EventType, type RequestType, encodeEvent } from "../event.js";
 import { encodeInput } from "../input.js";
 import { type Json, copy, parse } from "../json.js";
 import type { NewWait, OpenWait, RunRecord, RunSignal } from "../protocol.js";
 import type { Schema } from "../schema.js";
 import { checkReplayed, decodeResult, encodeResult } from "../step-values.js";
+import type { RunScope } from "../step-caller.js";
 import type { AnyStepOptions } from "../steps.js";
 import { type ServiceRef, nameOf } from "../ticket.js";
 import { type Duration, millis, optionalMillis } from "../time.js";
@@ -33,6 +34,7 @@ import {
   type Workflow,
   receives,
 } from "./types.js";
+import { type Branch, Waits } from "./waits.js";
 
 /** Draining a whole buffer at once could exceed the timeout, or the steps and bytes that one event may have. */
 const SIGNALS_PER_EVENT = 32;
@@ -45,9 +47,10 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
   readonly #replay: Replay;
   readonly #definition: Definition;
   readonly #definitions: Definitions;
-  readonly #signals: Signals;
+  readonly #waits: Waits;
+  #signals: Signals | undefined;
   /** The signals that `reply` accepts. */
-  readonly #requests = new Map<object, { record: RunRecord; schema: Schema }>();
+  #requests: Map<object, { record: RunRecord; schema: Schema }> | undefined;
   #nTaken = 0;
 
   constructor(cx: Delivery, replay: Replay, definition: Definition, definitions: Definitions) {
@@ -55,7 +58,7 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
     this.#replay = replay;
     this.#definition = definition;
     this.#definitions = definitions;
-    this.#signals = new Signals(cx, replay.activation);
+    this.#waits = new Waits(replay);
   }
 
   get key() {
@@ -98,7 +101,23 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
   }
 
   patched(name: string): Promise<boolean> {
-    return this.#value(name, () => !this.#replay.isBehind);
+    const { guard } = this.#replay;
+    const { position } = guard;
+    return this.#value(name, () => !guard.isBehind(position) && !guard.mayBeRepeating, "patch");
+  }
+
+  async deprecatePatch(name: string): Promise<void> {
+    const { guard } = this.#replay;
+    const { position } = guard;
+    const diverged = () =>
+      new Diverged(
+        `it needs the code from before the patch "${name}"; restore that branch and wf.patched until such runs have ended`,
+      );
+    const answer = () => {
+      if (guard.isBehind(position)) throw diverged();
+      return true;
+    };
+    if (!(await this.#value(name, answer))) await this.#replay.abort(diverged());
   }
 
   once(
@@ -109,7 +128,7 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
     const replay = this.#replay;
     const read = (json: Json = null) => {
       if (!schema) return copy(json);
-      orRefuse(misfit(name), () => checkReplayed(schema, json));
+      orRefuse(misfit(name), () => checkReplayed(schema, json), Diverged);
       return decodeRecorded(name, schema, json);
     };
     const perform = async () => {
@@ -122,41 +141,40 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
         void replay.abort(error);
         throw error;
       });
-      const result = await replay.inside(name, () => call(cx));
+      const result = await call(cx);
       isOpen = false;
-      const value = orRefuse(`cannot record the result of the once "${name}"`, () =>
+      return orRefuse(`cannot record the result of the once "${name}"`, () =>
         parse(encodeResult(result, schema)),
       ) as Json;
-      replay.add({ name, kind: "once", value });
-      return read(value);
     };
-    return replay.once(name, (record) => (record ? read(record.value) : perform()));
+    return replay.once(name, perform, read);
   }
 
   emit(name: string, type: EventType, data: unknown, options?: EmitOptions): Promise<void> {
-    return this.#effect(name, () => this.#cx.emit(type, data, options));
+    return this.#replay.effect(name, () => this.#cx.emit(type, data, options));
   }
 
   reply(signal: object, value: unknown): Promise<void> {
-    const request = this.#requests.get(signal);
+    const request = this.#requests?.get(signal);
     if (!request)
       return this.#replay.abort(
         new Unstorable("wf.reply needs a signal from wf.receive whose type declares a reply"),
       );
     const { name, ticket } = request.record;
-    return this.#effect(`${name}/reply`, () => {
+    const send = () => {
       const reply = orRefuse(`cannot encode the reply to "${name}"`, () =>
         encodeInput(request.schema, value, "reply"),
       );
       if (ticket) this.#replay.replies.push({ ticket, reply });
-    });
+    };
+    return this.#replay.effect(`${name}/reply`, send, true);
   }
 
-  sleep(name: string, duration: Duration): Promise<void> {
+  sleep(name: string, duration: Duration): Promise<unknown> {
     return this.#sleep(name, () => ({ timeout_ms: millis(duration) }));
   }
 
-  sleepUntil(name: string, time: Date): Promise<void> {
+  sleepUntil(name: string, time: Date): Promise<unknown> {
     return this.#sleep(name, () => ({ until_ms: millis(Math.max(time.getTime(), 0)) }));
   }
 
@@ -169,14 +187,15 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
     const typeNamed = (wanted: string | undefined) => types.find(({ type }) => type === wanted);
     const matches = (signal: RunSignal) => {
       const type = typeNamed(signal.type);
-      if (!type) return false;
+      if (!type || !where) return type !== undefined && !signal.leftover;
       try {
-        return !where || where(decodeRecorded(name, type.data, signal.data));
+        return where(decodeRecorded(name, type.data, signal.data));
       } catch (error) {
         throw uncatchable(error, `the filter of "${name}"`);
       }
     };
-    const resolve = async (open: OpenWait | undefined): Promise<RunRecord> => {
+    const kind = "receive";
+    const describe = (open: OpenWait | undefined): NewWait => {
       if (types.length === 0) throw new Unstorable(`the receive "${name}" needs a signal type`);
       const undeclared = types.find(({ type }) => !receives(this.#definition, type));
       if (undeclared)
@@ -184,35 +203,43 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
           `"${name}" cannot receive ${undeclared.type}; add that type to the workflow's \`receives\``,
         );
       const deadline = open ? { until_ms: open.until_ms } : deadlineOf(name, timeout, until);
-      const kind = "receive";
-      const wait: NewWait = { name, kind, types: types.map(({ type }) => type), ...deadline };
-      const latestMs = (until && deadline.until_ms) ?? Infinity;
-      const signal = await this.#signals.take((next) => next.sent_ms <= latestMs && matches(next));
-      if (!signal) {
-        if (!open?.timed_out) return this.#suspendOrCancel(wait);
-        this.#replay.add({ name, kind, timed_out: true });
-        return { name, kind, state: "timed_out" };
-      }
-      if (++this.#nTaken > SIGNALS_PER_EVENT) return this.#suspend({ ...wait, ready: true });
-      const { place, type, data, ticket } = signal;
-      this.#replay.add({ name, kind, signal: place });
-      return { name, kind, state: "succeeded", type, value: data, ticket };
+      return { name, kind, types: types.map(({ type }) => type), ...deadline };
     };
-    return this.#replay.wait(name, "receive", resolve, (record) => {
+    const poll = async (open: OpenWait | undefined) => {
+      const { until_ms } = describe(open);
+      const latestMs = (until && until_ms) ?? Infinity;
+      const signals = (this.#signals ??= new Signals(this.#cx, this.#replay.activation));
+      const signal = await signals.find((next) => next.sent_ms <= latestMs && matches(next));
+      if (signal && this.#nTaken >= SIGNALS_PER_EVENT) {
+        branch.isReady = true;
+      } else if (signal) {
+        const { place, type, data, ticket } = signal;
+        this.#nTaken += 1;
+        signals.remove(signal);
+        this.#replay.add({ name, kind, signal: place });
+        branch.record = { name, kind, state: "succeeded", type, value: data, ticket };
+      } else if (open?.timed_out) {
+        this.#replay.add({ name, kind, timed_out: true });
+        branch.record = { name, kind, state: "timed_out" };
+      }
+    };
+    const read = (record: RunRecord) => {
       if (record.state === "cancelled") throw new StepCancelled(name);
       if (record.state === "timed_out" && (timeout ?? until) !== undefined) return undefined;
       const type = typeNamed(record.type);
       if (!type)
-        throw new Unstorable(
+        throw new Diverged(
           `the receive "${name}" ended with ${record.type ?? "a timeout"}, which it no longer expects; restore that, and guard the change with wf.patched`,
         );
       const signal = {
         type: type.type,
         data: decodeRecorded(name, type.data, record.value ?? null),
       };
-      if (type.reply) this.#requests.set(signal, { record, schema: type.reply });
+      if (type.reply) (this.#requests ??= new Map()).set(signal, { record, schema: type.reply });
       return signal;
-    });
+    };
+    const branch: Branch = { name, kind, poll, describe, read };
+    return this.#waits.handle(branch);
   }
 
   ask(
@@ -256,9 +283,16 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
     });
   }
 
-  continueAsNew(input: unknown): Promise<never> {
-    return this.#replay.alone("continueAsNew", async (yieldOnce) => {
-      this.#replay.checkCaughtUp("continueAsNew");
+  select(name: string, branches: Record<string, unknown>): Promise<unknown> {
+    return this.#waits.select(name, branches);
+  }
+
+  join(...branches: unknown[]): Promise<unknown> {
+    return this.#waits.join(branches);
+  }
+
+  continueAsNew(input: unknown): Promise<unknown> {
+    return this.#waits.end("continueAsNew", () => {
       const { key, data } = orRefuse("cannot encode the input of continueAsNew", () =>
         encodeEvent(this.#definition.type, input, {}),
       );
@@ -266,32 +300,26 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
         throw new Unstorable(
           `continueAsNew cannot change the key to ${JSON.stringify(key)}; emit a start event instead`,
         );
-      await yieldOnce();
-      return this.#replay.stop({ kind: "continued", input: data ?? null });
+      return { kind: "continued", input: data ?? null };
     });
   }
 
-  #value<T>(name: string, make: () => T): Promise<T> {
-    return this.#replay.step(name, make, {}, true) as Promise<T>;
+  #value<T>(name: string, make: () => T, role: RunScope["role"] = "value"): Promise<T> {
+    return this.#replay.step(name, make, {}, role) as Promise<T>;
   }
 
-  #effect(name: string, apply: () => void): Promise<void> {
-    return this.#replay.once(name, (record) => {
-      if (record) return;
-      apply();
-      this.#replay.add({ name, kind: "once" });
-    });
-  }
-
-  #sleep(name: string, deadline: () => Deadline): Promise<void> {
-    const resolve = (open: OpenWait | undefined) =>
-      this.#suspendOrCancel({
+  #sleep(name: string, deadline: () => Deadline): Promise<unknown> {
+    return this.#waits.handle({
+      name,
+      kind: "sleep",
+      describe: (open) => ({
         name,
         kind: "sleep",
         ...(open ? { until_ms: open.until_ms } : orRefuse(invalidTime("sleep", name), deadline)),
-      });
-    return this.#replay.wait(name, "sleep", resolve, ({ state }) => {
-      if (state === "cancelled") throw new StepCancelled(name);
+      }),
+      read({ state }) {
+        if (state === "cancelled") throw new StepCancelled(name);
+      },
     });
   }
 
@@ -303,23 +331,16 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
     { timeout }: AskOptions,
     unwrap: (results: unknown[]) => unknown,
   ): Promise<unknown> {
-    const replay = this.#replay;
+    const kind = "ask";
     const encode = () => encodeRequests(service, type, data);
-    const resolve = (open: OpenWait | undefined) => {
+    const describe = (_: unknown, isSent: boolean): NewWait => {
       const requests = encode();
-      const wait: NewWait = {
-        name,
-        kind: "ask",
-        service,
-        types: [type.type],
-        keys: keysOf(requests),
-      };
-      // The ask stays open, so that a compensation never overlaps the work that it undoes.
-      if (open) return this.#suspend({ ...wait, cancel_requests: replay.isCancelling });
-      const timeout_ms = orRefuse(invalidTime("ask", name), () => optionalMillis(timeout));
-      if (!replay.isCancelling) checkNoDeadlock(this.#cx, this.#definitions, type, requests);
+      const wait: NewWait = { name, kind, service, types: [type.type], keys: keysOf(requests) };
+      if (isSent) return wait;
+      const timeout_ms = orRefuse(invalidTime(kind, name), () => optionalMillis(timeout));
+      checkNoDeadlock(this.#cx, this.#definitions, type, requests);
       this.#cx.offerSchema(type);
-      return this.#suspendOrCancel({ ...wait, timeout_ms, requests });
+      return { ...wait, timeout_ms, requests };
     };
     const read = (record: RunRecord) => {
       if (record.input_hash && record.input_hash !== hashKeys(encode()))
@@ -329,18 +350,16 @@ export class WorkflowContext implements Record<keyof Workflow, unknown> {
       if (results.length !== data.length) throw changedRequests(name);
       return unwrap(results);
     };
-    return replay.wait(name, "ask", resolve, read, data.length === 0);
-  }
-
-  #suspendOrCancel(wait: NewWait): RunRecord | Promise<never> {
-    if (!this.#replay.isCancelling) return this.#suspend(wait);
-    const { name, kind } = wait;
-    this.#replay.add({ name, kind, cancelled: true });
-    return { name, kind, state: "cancelled" };
-  }
-
-  #suspend(wait: NewWait): Promise<never> {
-    return this.#replay.stop({ kind: "waiting", wait });
+    const branch: Branch = { name, kind, describe, read };
+    // Every replay does this too, so the journal needs no record.
+    const leaveUnsent = () => {
+      const answers = data.map(() => ({ outcome: "cancelled" as const }));
+      branch.record = { name, kind, state: "succeeded", answers };
+    };
+    if (data.length === 0) leaveUnsent();
+    const handle = this.#waits.handle(branch);
+    handle.cancel = () => this.#waits.cancel(handle, leaveUnsent);
+    return handle;
   }
 }
 
@@ -366,16 +385,16 @@ function invalidTime(kind: string, name: string): string {
 }
 
 /** Turns any error into a broken rule. */
-export function orRefuse<T>(message: string, work: () => T): T {
+export function orRefuse<T>(message: string, work: () => T, Kind = Unstorable): T {
   try {
     return work();
   } catch (cause) {
-    throw new Unstorable(message, { cause });
+    throw new Kind(message, { cause });
   }
 }
 
 function decodeRecorded(name: string, schema: Schema, json: Json): unknown {
-  return orRefuse(misfit(name), () => decodeResult(schema, json));
+  return orRefuse(misfit(name), () => decodeResult(schema, json), Diverged);
 }
 
 function misfit(name: string): string {

@@ -1,5 +1,6 @@
 // A client's handle for one workflow run.
 
+import { sha256 } from "#platform";
 import type { CallOptions, Cancelled, PublishOptions, Published } from "../client.js";
 import { isInHandler } from "../context.js";
 import { AskedByHandler, DataError, RunError, type RunStatus } from "../errors.js";
@@ -113,10 +114,6 @@ export class RunHandle<Result = unknown> {
   }
 }
 
-/** A run's token, computed with the API that edge runtimes have too. */
 export async function runToken(id: string): Promise<string> {
-  const digest = await crypto.subtle.digest("SHA-256", new TextEncoder().encode(id));
-  return Array.from(new Uint8Array(digest, 0, 16), (byte) =>
-    byte.toString(16).padStart(2, "0"),
-  ).join("");
+  return (await sha256(id)).slice(0, 32);
 }

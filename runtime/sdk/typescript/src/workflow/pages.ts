@@ -11,18 +11,15 @@ import {
   route,
 } from "../protocol.js";
 
-/** All records, by name. */
-export async function readRecords(
-  cx: Delivery,
-  activation: Activation,
-): Promise<Map<string, RunRecord>> {
-  const byName = new Map<string, RunRecord>();
-  let { records, next_records: next } = activation;
-  for (;;) {
-    for (const record of records) byName.set(record.name, record);
-    if (!next) return byName;
-    ({ records, next } = await readPage(cx, next));
+/** All records, oldest first. */
+export async function readRecords(cx: Delivery, activation: Activation): Promise<RunRecord[]> {
+  const records = [...activation.records];
+  for (let next = activation.next_records; next;) {
+    const page = await readPage(cx, next);
+    records.push(...page.records);
+    ({ next } = page);
   }
+  return records;
 }
 
 /** The signals that the function has not taken yet, oldest first. */
@@ -38,15 +35,15 @@ export class Signals {
     this.#next = next_signals;
   }
 
-  /** Removes the oldest match. It reads further pages only until it has one. */
-  async take(matches: (signal: RunSignal) => boolean): Promise<RunSignal | undefined> {
+  remove(signal: RunSignal): void {
+    this.#read.delete(signal);
+  }
+
+  /** The oldest match. It reads further pages only until it has one. */
+  async find(matches: (signal: RunSignal) => boolean): Promise<RunSignal | undefined> {
     let unchecked: Iterable<RunSignal> = this.#read;
     for (;;) {
-      for (const signal of unchecked) {
-        if (!matches(signal)) continue;
-        this.#read.delete(signal);
-        return signal;
-      }
+      for (const signal of unchecked) if (matches(signal)) return signal;
       if (!this.#next) return undefined;
       const { signals, next } = await readPage(this.cx, this.#next);
       for (const signal of signals) this.#read.add(signal);

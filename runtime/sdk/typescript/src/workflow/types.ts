@@ -16,7 +16,10 @@ export interface WorkflowOptions<Receives extends EventType = EventType> extends
   Policy,
   "timeout" | "retry" | "priority"
 > {
-  /** The signal types for `wf.receive`. Each needs a key, and cannot have an ordinary handler in this service. */
+  /**
+   * The signal types for `wf.receive`. Each needs a key, and cannot have an ordinary handler in this service.
+   * With the start type in this list, that event starts a run, or else signals the open one.
+   */
   receives?: readonly Receives[];
   /** What happens to a start with a different ID while the key has an open run. Default: `queue`. */
   ifRunning?: "queue" | "skip";
@@ -50,6 +53,23 @@ export interface AskOptions {
   timeout?: Duration | undefined;
 }
 
+/** An ask, which is sent when it is first awaited, selected or joined. */
+export interface AskHandle<Result> extends Promise<Result> {
+  /**
+   * Cancels the requests, and waits until they have ended. Awaiting the ask then gives its replies or `AskFailed`.
+   * An ask that has not been sent never is. Calling this on an ask that has timed out pauses the run.
+   */
+  cancel(): Promise<void>;
+}
+
+/** The winner of a `select`. Comparing its `name` narrows its `value`. */
+export type Selected<Branches> = {
+  [Name in keyof Branches & (string | number)]: {
+    readonly name: `${Name}`;
+    readonly value: Awaited<Branches[Name]>;
+  };
+}[keyof Branches & (string | number)];
+
 type Effectful = "key" | "resources" | "log" | "now" | "emit" | "emitRaw" | "replyTo";
 type Stateful =
   "state" | "map" | "setTimer" | "cancelTimer" | "expireIn" | "cancelExpiry" | "deleteState";
@@ -63,7 +83,9 @@ export type OnceCx<State = never, Resources = {}> = Pick<Cx<Resources>, Effectfu
  *
  * At a wait (`sleep`, `receive` or an ask), the run commits and frees its worker. When the wait ends, the function runs
  * again from the top, and finished calls replay their recorded results. So code outside `step` and `once` must be
- * deterministic and free of side effects.
+ * deterministic and free of side effects. Concurrent steps replay in the order in which they finished.
+ *
+ * A wait starts when it is first awaited, or passed to `select` or `join`, and can be awaited again.
  *
  * **A wait suspends the function with a promise that never settles.** Nothing unwinds, so `catch`, `finally` and `using`
  * don't run then. They run when the function really leaves their block, and again in later replays:
@@ -72,8 +94,8 @@ export type OnceCx<State = never, Resources = {}> = Pick<Cx<Resources>, Effectfu
  * - A lock or connection that is held across a wait is never released. Acquire it inside a step.
  *
  * Breaking a rule pauses the key with an error that names the run, and cannot be caught. Examples are a repeated name,
- * two waits at once, a wait alongside a running step, and a deploy that removes the open wait. Fix the code, then
- * resume the run.
+ * a wait in `Promise.race` or `Promise.all`, and a missing `await`. Fix the code, then resume the run. A run that a
+ * deploy does not fit pauses before any new effect, and resumes by itself once fitting code returns.
  *
  * A cancellation throws `StepCancelled` once, at the next step or wait. Compensate, then rethrow it.
  */
@@ -132,7 +154,7 @@ export interface Workflow<
     type: EventType<Data, Reply>,
     data: Input<Data>,
     options?: AskOptions,
-  ): Promise<Output<Reply>>;
+  ): AskHandle<Output<Reply>>;
   /**
    * Scatter-gather: sends all requests at once, and returns their replies in order. The requests may total 1 MiB.
    * Every replay must pass the same keys in the same order.
@@ -145,7 +167,7 @@ export interface Workflow<
     type: EventType<Data, Reply>,
     data: Iterable<Input<Data>>,
     options?: AskOptions,
-  ): Promise<Output<Reply>[]>;
+  ): AskHandle<Output<Reply>[]>;
   /** Like `askAll`, but returns an `AskFailed` in place of each missing reply. */
   askAllSettled<Data extends Schema, Reply extends Schema>(
     name: string,
@@ -153,7 +175,34 @@ export interface Workflow<
     type: EventType<Data, Reply>,
     data: Iterable<Input<Data>>,
     options?: AskOptions,
-  ): Promise<(Output<Reply> | AskFailed)[]>;
+  ): AskHandle<(Output<Reply> | AskFailed)[]>;
+
+  /**
+   * Waits for the first of up to 64 sleeps, receives and asks, and records the winner. If several are ready, the first
+   * listed wins. Losers can be awaited again: a sleep keeps its deadline, a receive takes no signal, and an ask continues.
+   *
+   * ```ts
+   * const quote = wf.ask("quote", pricing, Quote, order);
+   * const first = await wf.select("outcome", { quote, deadline: wf.sleep("deadline", "1d") });
+   * if (first.name === "deadline") await quote.cancel();
+   * ```
+   *
+   * The branches may instead all be steps. The first success then wins, and the running losers are abandoned.
+   *
+   * @throws {StepFailed} if the winner has failed, or if all steps have.
+   */
+  select<Branches extends Record<string, Promise<unknown>>>(
+    name: string,
+    branches: Branches,
+  ): Promise<Selected<Branches>>;
+  /**
+   * Waits for up to 64 steps, sleeps, receives and asks, and returns their values. The steps run first.
+   *
+   * @throws {StepFailed} once all branches have ended: a cancellation, or else the first listed failure.
+   */
+  join<Branches extends Promise<unknown>[]>(
+    ...branches: Branches
+  ): Promise<{ [Index in keyof Branches]: Awaited<Branches[Index]> }>;
 
   /**
    * Reads or changes the key's state, maps and timers, and records the result. The changes commit exactly once, at the
@@ -192,13 +241,19 @@ export interface Workflow<
   /** Records a random UUID. */
   uuid(name: string): Promise<string>;
   /**
-   * Guards a code change. It is `false` for runs that had already passed this point, and `true` for all others.
+   * Guards a code change. It is `false` for runs that may have passed this point, and `true` for all others. Code without
+   * this call leaves a run for which it was `true` to code that has it.
    *
    * ```ts
    * if (await wf.patched("cooling off")) await wf.sleep("cool off", "14d");
    * ```
    */
   patched(name: string): Promise<boolean>;
+  /**
+   * Replaces `patched` in the deploy that deletes the old branch. A run that needs that branch pauses. Remove this call
+   * once no open run has taken the patch.
+   */
+  deprecatePatch(name: string): Promise<void>;
 
   /**
    * Restarts the function with new input and an empty journal, so that an endless loop stays cheap. The run keeps its
