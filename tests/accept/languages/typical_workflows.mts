@@ -1,4 +1,4 @@
-// Five typical workflows: a subscription, an approval, a saga, a fan-out and an agent.
+// Six typical workflows: a subscription, an approval, a saga, a fan-out, an agent and a race.
 
 import { appendFileSync } from "node:fs";
 import { type Cx, type Duration, type Workflow, event, run, service } from "tidings";
@@ -57,6 +57,10 @@ const Permit = event({
   key: "key",
   data: Keyed.extend({ value: z.int() }),
 });
+
+const Invite = event({ ...keyed, topic: "tender", type: "tender.start.v1", reply: z.string() });
+const Withdraw = event({ ...keyed, topic: "tender", type: "tender.withdraw.v1" });
+const Bid = event({ ...keyed, topic: "bidders", type: "bidders.start.v1", reply: z.int() });
 
 // == subscription
 const subscription = service("subscription", { state: z.int(), initial: () => 900 })
@@ -126,6 +130,18 @@ const agent = service("agent").workflow(Question, { receives: [Permit] }, async 
   }
 });
 
+// == tender
+const tender = service("tender").workflow(Invite, { receives: [Withdraw] }, async ({ key }, wf) => {
+  await perform(wf, "invite");
+  const bid = wf.ask("bid", "bidders", Bid, { key });
+  const withdraw = wf.receive("withdrawn", Withdraw);
+  const expire = wf.sleep("deadline", period(key));
+  const first = await wf.select("outcome", { bid, withdraw, expire });
+  if (first.name === "bid") return perform(wf, `accept ${first.value}`);
+  await bid.cancel();
+  return perform(wf, first.name);
+});
+
 // == helpers
 const NAME = process.env["TIDINGS_PROGRAM_VERSION"];
 
@@ -144,7 +160,7 @@ function period(key: string): Duration {
 
 /** Calls the API in a step. The second version of this program adds a step while runs are open. */
 async function perform(wf: Workflow, what: string): Promise<string> {
-  if (NAME === "typical-v2") await wf.step(`audit ${what}`, () => {});
+  if (NAME === "typical-v2") await wf.step(`audit ${what}`, () => {}, { added: true });
   return wf.step(what, (idempotencyKey) => call(wf.key, what, idempotencyKey));
 }
 
@@ -164,4 +180,9 @@ const squares = service("squares").workflow(Square, async ({ n }, wf) => {
   return n * n;
 });
 
-await run(subscription, approval, checkout, fanout, agent, parts, squares);
+const bidders = service("bidders").workflow(Bid, async ({ key }, wf) => {
+  await wf.sleep("think", key.includes("prompt") ? "10ms" : "2h");
+  return 950;
+});
+
+await run(subscription, approval, checkout, fanout, agent, tender, parts, squares, bidders);

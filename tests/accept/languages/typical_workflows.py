@@ -1,4 +1,4 @@
-"""Five typical workflows: a subscription, an approval, a saga, a fan-out and an AI agent."""
+"""Six typical workflows: a subscription, an approval, a saga, a fan-out, an agent and a race."""
 
 import json
 import os
@@ -73,6 +73,18 @@ class Permit(Event, topic="agent", type="agent.permit.v1", key="key"):
     value: int
 
 
+class Invite(Request[str], topic="tender", type="tender.start.v1", key="key"):
+    key: str
+
+
+class Withdraw(Event, topic="tender", type="tender.withdraw.v1", key="key"):
+    key: str
+
+
+class Bid(Request[int], topic="bidders", type="bidders.start.v1", key="key"):
+    key: str
+
+
 # == helpers
 def note(key: str, text: str) -> None:
     with open("handled", "a") as file:
@@ -90,7 +102,7 @@ async def call(key: str, what: str, idempotency_key: str) -> str:
 async def do(wf: Workflow, what: str) -> str:
     """Calls the API in a durable step. The second version adds a step while runs are open."""
     if VERSION == "typical-v2":
-        await wf.step(f"audit {what}", lambda key: None)
+        await wf.step(f"audit {what}", lambda key: None, added=True)
     return await wf.step(what, partial(call, wf.key, what))
 
 
@@ -180,9 +192,27 @@ async def review(wf: Workflow, turn: int) -> Permit | None:
     )
 
 
+# == tender
+tender = Service("tender")
+
+
+@tender.workflow(receives=[Withdraw])
+async def invite(request: Invite, wf: Workflow) -> str:
+    await do(wf, "invite")
+    deadline = wf.sleep("deadline", period(wf.key))
+    bid = wf.ask("bid", bidders, Bid(key=wf.key))
+    withdrawn = wf.receive("withdrawn", Withdraw)
+    first = await wf.select("outcome", {"accept": bid, "withdraw": withdrawn, "expire": deadline})
+    if first.name == "accept":
+        return await do(wf, f"accept {first.value}")
+    await bid.cancel()
+    return await do(wf, first.name)
+
+
 # == the services that they ask
 parts = Service("parts")
 squares = Service("squares")
+bidders = Service("bidders")
 
 
 async def perform(cx: Cx, what: str) -> bool:
@@ -216,5 +246,12 @@ async def square(request: Square, wf: Workflow) -> int:
     return request.n * request.n
 
 
+@bidders.workflow
+async def bid(request: Bid, wf: Workflow) -> int:
+    is_prompt = "prompt" in wf.key
+    await wf.sleep("think", timedelta(milliseconds=10) if is_prompt else timedelta(hours=2))
+    return 950
+
+
 if __name__ == "__main__":
-    tidings.run(subscription, approval, checkout, fanout, agent, parts, squares)
+    tidings.run(subscription, approval, checkout, fanout, agent, tender, parts, squares, bidders)

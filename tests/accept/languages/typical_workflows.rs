@@ -1,4 +1,4 @@
-//! Five typical workflows in Rust: a subscription, an approval, a saga, a fan-out and an agent.
+//! Six typical workflows in Rust: a subscription, an approval, a saga, a fan-out, an agent and a race.
 
 use std::time::Duration;
 
@@ -146,6 +146,33 @@ impl Agent {
     }
 }
 
+// == tender
+struct Tender;
+
+impl Service for Tender {
+    const NAME: &'static str = "tender";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workflow(Self::invite.receives::<Withdraw>())
+    }
+}
+
+impl Tender {
+    async fn invite(&mut self, Invite { key }: Invite, wf: &mut Workflow) -> Handled<String> {
+        perform(wf, "invite").await?;
+        let deadline = wf.sleep("deadline", period(&key));
+        let bid = wf.ask("bid", "bidders", Bid { key });
+        let withdrawn = wf.receive::<Withdraw>("withdrawn");
+        let ending = match wf.select("outcome", (&bid, withdrawn, deadline)).await? {
+            Winner::First(cents) => return perform(wf, &format!("accept {cents}")).await,
+            Winner::Second(_) => "withdraw",
+            Winner::Third(()) => "expire",
+        };
+        bid.cancel().await;
+        perform(wf, ending).await
+    }
+}
+
 // == (the services that the workflows ask)
 struct Parts;
 
@@ -198,6 +225,24 @@ impl Squares {
     }
 }
 
+struct Bidders;
+
+impl Service for Bidders {
+    const NAME: &'static str = "bidders";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workflow(Self::bid)
+    }
+}
+
+impl Bidders {
+    async fn bid(&mut self, request: Bid, wf: &mut Workflow) -> Handled<u64> {
+        wf.sleep("think", if request.key.contains("prompt") { 10.millis() } else { 2.hours() })
+            .await?;
+        Ok(950)
+    }
+}
+
 // == (helpers)
 pub(super) fn add_to(node: Node) -> Node {
     node.service(|| Subscription)
@@ -205,6 +250,8 @@ pub(super) fn add_to(node: Node) -> Node {
         .service(|| Checkout)
         .service(|| Fanout)
         .service(|| Agent)
+        .service(|| Tender)
+        .service(|| Bidders)
         .service(|| Parts)
         .service(|| Squares)
 }
@@ -212,7 +259,7 @@ pub(super) fn add_to(node: Node) -> Node {
 /// Makes a call in a step. The program's second version adds a step before each call.
 async fn perform(wf: &Workflow, what: &str) -> Handled<String> {
     if *NAME == "typical-v2" {
-        wf.step(format!("audit {what}"), |_| async { Handled::Ok(()) }).await?;
+        wf.step(format!("audit {what}"), |_| async { Handled::Ok(()) }).added().await?;
     }
     wf.step(what, |idempotency_key| call(wf.key(), what, idempotency_key)).await
 }
@@ -322,4 +369,22 @@ struct Question {
 struct Permit {
     key: String,
     value: usize,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "tender", type = "tender.start.v1", key = key, reply = String)]
+struct Invite {
+    key: String,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "tender", type = "tender.withdraw.v1", key = key)]
+struct Withdraw {
+    key: String,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "bidders", type = "bidders.start.v1", key = key, reply = u64)]
+struct Bid {
+    key: String,
 }

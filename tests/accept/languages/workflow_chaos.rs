@@ -1,4 +1,4 @@
-//! Many runs of the five workflows in `typical_workflows.*` make the right calls, whatever fails meanwhile.
+//! Many runs of the six workflows in `typical_workflows.*` make the right calls, whatever fails meanwhile.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,8 +8,17 @@ use serde_json::{Value, json};
 use super::deployment::{Deployment, Language, PATIENCE};
 use crate::harness::*;
 
-pub(crate) const SERVICES: [&str; 7] =
-    ["subscription", "approval", "checkout", "fanout", "agent", "parts", "squares"];
+pub(crate) const SERVICES: [&str; 9] = [
+    "subscription",
+    "approval",
+    "checkout",
+    "fanout",
+    "agent",
+    "tender",
+    "bidders",
+    "parts",
+    "squares",
+];
 
 /// One run, and what it must do. Its key is also its ID.
 pub(crate) struct Scenario {
@@ -93,6 +102,18 @@ fn agent(number: u64) -> Scenario {
     Scenario { result: Some("done".into()), ..run }
 }
 
+/// Only a key with "prompt" gets its bid in time.
+fn tender(number: u64) -> Scenario {
+    let (variant, calls) = match number % 3 {
+        0 => ("long-prompt", "invite, accept 950"),
+        1 => ("long", "invite, withdraw"),
+        _ => ("ignored", "invite, expire"),
+    };
+    let run = Scenario::new("tender", variant, number, calls);
+    let signal = (variant == "long").then(|| run.event("withdraw", None));
+    Scenario { signal, result: Some("ok".into()), ..run }
+}
+
 fn publish_each(it: &Deployment, runs: &[Scenario], event: impl Fn(&Scenario) -> Option<Value>) {
     for runs in runs.chunk_by(|a, b| a.service == b.service) {
         let events: Vec<_> = runs.iter().filter_map(&event).collect();
@@ -105,7 +126,7 @@ fn publish_each(it: &Deployment, runs: &[Scenario], event: impl Fn(&Scenario) ->
 /// Starts one run of each workflow per number, and returns once some of them are under way.
 pub(crate) fn start_runs(it: &Deployment, numbers: Range<u64>) -> Vec<Scenario> {
     let mut runs = Vec::new();
-    for scenario in [subscription, approval, checkout, fanout, agent] {
+    for scenario in [subscription, approval, checkout, fanout, agent, tender] {
         runs.extend(numbers.clone().map(scenario));
     }
     let n_before = it.journal("").len();

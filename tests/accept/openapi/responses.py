@@ -237,6 +237,9 @@ page = call("readActivation", {"token": woken["token"], "page": "r0.0"}, service
 assert page["records"] == woken["activation"]["records"] != []
 done = {"outcome": "ack", "token": woken["token"], "turn": {"ending": "completed"}}
 call("report", {"outcomes": [done]}, service="claims")
+wait_until(lambda: call("waitForRun", service="claims", wait_ms=0, **run)["status"] == "completed")
+restart = call("restartRun", {**run, "from": "nap", "dry_run": True}, service="claims")
+assert (restart["kept"], [it["name"] for it in restart["repeated"]]) == (1, ["nap"])
 
 # Removals. A lone node has no other node to remove, and it leaves a service soon after the last lease.
 erasure = {"keys": ["c-1"], "services": ["carts"], "discard_unhandled": True}

@@ -1,5 +1,7 @@
 //! Activations and turns, with which a client in any language runs a workflow's function.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -21,10 +23,24 @@ pub struct ActivationInfo {
     pub input: Box<RawValue>,
     /// Replaces the event's `key_prefix` in the idempotency keys of steps.
     pub key_prefix: String,
-    /// The wait at which the run stopped last. The function must reach it before any other unrecorded wait. If it is a
-    /// sleep or an ask that has ended, it is also the last record.
+    /// The idempotency keys that a restart has fixed, by step name. These steps never count as new.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub step_keys: BTreeMap<String, String>,
+    /// Whether the node has opened the event's steps and found none, so that the client need not open them.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub steps_opened: bool,
+    /// The cluster's time, in milliseconds since 1970.
+    pub now_ms: u64,
+    /// The wait at which the run stopped last. The function must reach it before any new effect. If it is a sleep or
+    /// an ask that has ended, it is also among the last records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait: Option<OpenWaitInfo>,
+    /// The further branches of the `select` or `join` at which it stopped. Reaching any branch counts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_waits: Vec<OpenWaitInfo>,
+    /// The names of the asks that have lost a `select`, and have yet to be answered or awaited again.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub losing_asks: Vec<String>,
     /// Whether the run was asked to cancel, and its function has yet to see that.
     #[serde(default, skip_serializing_if = "is_false")]
     pub cancelling: bool,
@@ -62,7 +78,7 @@ pub struct RecordInfo {
     pub kind: OperationKind,
     /// `succeeded`, `failed`, `timed_out` or `cancelled`.
     pub state: OperationState,
-    /// The result of a step or a `once`, or a signal's payload. Absent for `null`.
+    /// The result of a step or a `once`, a signal's payload, or the name of a `select`'s winner. Absent for `null`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub value: Option<Box<RawValue>>,
@@ -84,6 +100,12 @@ pub struct RecordInfo {
     /// Whether a step that did not succeed may have taken effect.
     #[serde(default, skip_serializing_if = "is_false")]
     pub outcome_unknown: bool,
+    /// Whether it is a failed step that the function abandoned, and never saw fail.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub abandoned: bool,
+    /// For an abandoned step: how long it had run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub duration_ms: Option<u64>,
 }
 
 /// How one request of a workflow's ask has ended.
@@ -111,6 +133,9 @@ pub struct SignalInfo {
     pub data: Box<RawValue>,
     /// When it was sent, in milliseconds since 1970.
     pub sent_ms: u64,
+    /// Whether it arrived during an earlier run. Only a `receive` with a filter may take it.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub leftover: bool,
     /// Present if its publisher waits for a reply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ticket: Option<String>,
@@ -143,12 +168,14 @@ pub struct ActivationPage {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = Turn))]
 #[serde(deny_unknown_fields)]
 pub struct TurnRequest {
-    /// The operations that it has finished, in order.
+    /// The operations that it has finished, in the order in which they finished.
     #[serde(default, deserialize_with = "null_as_default")]
     pub records: Vec<NewRecord>,
-    /// Copies of all steps that this attempt has finished. They are optional, and save the node a read.
+    /// Copies of the steps that this attempt has recorded. They are optional, and save the node a read.
     #[serde(default, deserialize_with = "null_as_default")]
     pub steps: Vec<NewStep>,
+    /// A finished step that the client has not recorded. The node responds once it has committed the step or the ack.
+    pub last_step: Option<NewStep>,
     /// Its replies to received signals.
     #[serde(default, deserialize_with = "null_as_default")]
     pub replies: Vec<SignalReplyRequest>,
@@ -158,6 +185,9 @@ pub struct TurnRequest {
     pub ending: TurnEnding,
     /// Only with `waiting`.
     pub wait: Option<NewWaitRequest>,
+    /// The further unfinished branches of a `select` or `join`: at most 63. The run wakes when any branch ends.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub other_waits: Vec<NewWaitRequest>,
     /// With `completed`, the run's result: at most 64 KiB. With `continued`, its next input. The default is `null`.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub value: Option<Box<RawValue>>,
@@ -187,6 +217,7 @@ pub enum NewOperationKind {
     Sleep,
     Receive,
     Ask,
+    Select,
 }
 
 /// A newly finished operation. A step needs only its name, because it is already recorded. A wait needs one of `signal`,
@@ -198,15 +229,24 @@ pub struct NewRecord {
     /// It must be unique within the run.
     pub name: String,
     pub kind: NewOperationKind,
-    /// The result of a `once`. The default is `null`.
+    /// The result of a `once`, or the name of a `select`'s winner. The default is `null`.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub value: Option<Box<RawValue>>,
+    /// How many of the ack's `emit` belong to this `once`. Their IDs then derive from the run and its name.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub n_emitted: u32,
+    /// How many of the ack's `asks` belong to this `once`.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub n_asks: u32,
+    /// The unfinished waits of a `select` that has a winner. They begin now, unless they have begun before.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub losers: Vec<NewWaitRequest>,
     /// The `place` of the signal that a `receive` has taken.
     pub signal: Option<String>,
     /// Whether the open `receive` has timed out.
     #[serde(default, deserialize_with = "null_as_default")]
     pub timed_out: bool,
-    /// Whether the wait has raised the run's cancellation.
+    /// Whether the wait or `select` has raised the run's cancellation.
     #[serde(default, deserialize_with = "null_as_default")]
     pub cancelled: bool,
 }
@@ -251,7 +291,7 @@ pub struct NewWaitRequest {
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<crate::asks::AskedEvent>))]
     pub requests: Vec<Box<RawValue>>,
-    /// Whether the open ask passes the run's cancellation on to its requests.
+    /// Whether the ask cancels its requests. It stays open until they have all ended.
     #[serde(default, deserialize_with = "null_as_default")]
     pub cancel_requests: bool,
 }

@@ -26,7 +26,7 @@ pub struct CancellationRequest {
     /// With `key`: cancels only the runs and requests whose `workflowparent` header contains this token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
-    /// An event to exclude, such as the one that the calling handler is handling.
+    /// The event that the calling handler is handling, which is spared. With it, the call never has an operator's rights.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub except: Option<EventPlace>,
     /// Ends runs, and events with steps, without running their compensation. Only the service's operators may set it.

@@ -283,8 +283,10 @@ open_enum! {
         Retrying = "retrying",
         StuckWork = "stuck_work",
         StuckCancellation = "stuck_cancellation",
+        DivergedRuns = "diverged_runs",
         WorkflowDeadlock = "workflow_deadlock",
         FailedRuns = "failed_runs",
+        UnreceivedSignals = "unreceived_signals",
         PausedKeys = "paused_keys",
         DeadLetters = "dead_letters",
     }

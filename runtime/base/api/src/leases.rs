@@ -407,6 +407,8 @@ pub enum OutcomeKind {
     Unstorable,
     /// The key waits for a version that can read its state.
     UnreadableState,
+    /// A workflow's function does not fit its run, which is paused until some instance's code does.
+    Diverged,
     /// A system that the handler depends on is down. The event waits indefinitely, without using an attempt.
     Unavailable,
     /// A step with its own retry policy waits for `delay_ms`. This does not use an attempt, and no wait limit applies.

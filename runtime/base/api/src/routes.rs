@@ -10,10 +10,11 @@ use serde_json::Value;
 use crate::endpoint::{Endpoint, HasBody, Permission, routes};
 #[allow(clippy::wildcard_imports, reason = "the table names most types of these modules")]
 use crate::{
-    activations::*, asks::*, backup::*, bridges::*, cancellations::*, cell_list::*, cells::*,
-    chain::*, cluster::*, credentials::*, dead_letters::*, entries::*, erasures::*, events::*,
-    fields::*, instances::*, leases::*, problem::*, publish::*, request::*, runs::*, schedules::*,
-    schemas::*, services::*, state::*, steps::*, supervisors::*, test_mode::*, topics::*, work::*,
+    RestartRunRequest, RestartedRunInfo, activations::*, asks::*, backup::*, bridges::*,
+    cancellations::*, cell_list::*, cells::*, chain::*, cluster::*, credentials::*,
+    dead_letters::*, entries::*, erasures::*, events::*, fields::*, instances::*, leases::*,
+    problem::*, publish::*, request::*, runs::*, schedules::*, schemas::*, services::*, state::*,
+    steps::*, supervisors::*, test_mode::*, topics::*, work::*,
 };
 
 // The gateway searches the table from the top, so the routes of publishers and consumers come first.
@@ -177,6 +178,9 @@ routes! {
         /// Continue a paused or retrying run now.
         ResumeRun(service) = POST "/v1/services/{service}/run/resume" for ServiceOwner,
             body RunSelector => 200, json ResumedRunInfo;
+        /// Start a new run that replays a finished run's first operations, and runs the rest again.
+        RestartRun(service) = POST "/v1/services/{service}/run/restart" for ServiceOwner,
+            body RestartRunRequest => 200, json RestartedRunInfo;
     }
     "dead letters" {
         /// Dead-letter an event immediately.

@@ -19,7 +19,7 @@ open_enum! {
         Waiting = "waiting",
         /// Its latest attempt failed, and it will be retried.
         Retrying = "retrying",
-        /// It cannot continue until an operator resumes or cancels it.
+        /// It cannot continue until an operator resumes or cancels it, or until a deploy brings code that fits it.
         Paused = "paused",
         /// It was asked to cancel, and may be compensating.
         Cancelling = "cancelling",
@@ -45,6 +45,8 @@ open_enum! {
         Sleep = "sleep",
         Receive = "receive",
         Ask = "ask",
+        /// A race. Its value is the winner's name.
+        Select = "select",
     }
 }
 
@@ -74,10 +76,19 @@ pub struct RunCounts {
     pub open: u64,
     /// Runs that wait for another run of their key.
     pub queued: u64,
-    /// Failed runs that are still kept.
+    /// Failed runs that are still kept, and were not restarted.
     pub failed: u64,
     /// Finished runs that are still kept, including the failed ones.
     pub finished: u64,
+}
+
+/// A service's recent signals that no run has received. The count ends once a day passes without one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct UnreceivedSignalsInfo {
+    pub signals: u64,
+    /// The latest such signal, or the event that ended its run, as `topic@offset`.
+    pub last_event: String,
 }
 
 /// Selects a page of runs.
@@ -166,6 +177,9 @@ pub struct RunInfo {
     /// The operation at which it is suspended. Absent once it has been woken.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait: Option<RunWaitInfo>,
+    /// The further unfinished branches of the `select` or `join` at which it is suspended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_waits: Vec<RunWaitInfo>,
     /// For a queued run, the ID of its key's open run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub behind: Option<String>,
@@ -258,6 +272,12 @@ pub struct RunDetail {
     pub omitted_operations: u64,
     /// The oldest 100 signals that are waiting for a `receive`.
     pub signals: Vec<BufferedSignalInfo>,
+    /// The signals that were dropped at its end, because it had not received them.
+    #[serde(default)]
+    pub unreceived_signals: u64,
+    /// The ID of the run that has restarted it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restarted_as: Option<String>,
     /// The signal types that its workflow accepts.
     pub receives: Vec<SignalTypeInfo>,
 }
@@ -315,6 +335,51 @@ pub struct ResumedRunInfo {
     pub resumed: bool,
     /// Its status before the request.
     pub status: RunStatus,
+}
+
+/// Starts a new run with a finished run's input and some of its records.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RestartRunRequest {
+    pub key: String,
+    /// The finished run's ID. The default is the key's latest run, unless that has completed.
+    pub id: Option<String>,
+    /// The name of the first operation to run again. Give exactly one of `from`, `from_start` and `from_end`.
+    pub from: Option<String>,
+    /// Keeps no record.
+    #[serde(default)]
+    pub from_start: bool,
+    /// Keeps every record.
+    #[serde(default)]
+    pub from_end: bool,
+    /// Restarts a run although it may have compensated for a failure or a cancellation.
+    #[serde(default)]
+    pub force: bool,
+    /// Changes nothing.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// What a restart does.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RestartedRunInfo {
+    /// The finished run's ID.
+    pub id: String,
+    /// The new run's ID. Absent in a dry run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub new_id: Option<String>,
+    /// How many operations the new run replays.
+    pub kept: u64,
+    /// The first 1,000 operations that happen again, oldest first and without values. A step keeps its idempotency key
+    /// only if its outcome is unknown, and a received signal is buffered again.
+    pub repeated: Vec<OperationInfo>,
+    /// How many further operations happen again.
+    pub omitted: u64,
+    /// In a dry run: why the restart needs `force`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub needs_force: Option<String>,
 }
 
 /// Names the run whose result a caller wants.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::backlog::BacklogInfo;
 use crate::fields::null_as_default;
 use crate::open_enum::open_enum;
-use crate::runs::RunCounts;
+use crate::runs::{RunCounts, UnreceivedSignalsInfo};
 use crate::side_effects::SideEffectInfo;
 use crate::state::KeyedStateInfo;
 use crate::supervisors::{SupervisorState, WorkersState};
@@ -92,6 +92,9 @@ pub struct ServiceInfo {
     /// Its workflow runs. Absent unless it has workflows or runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub runs: Option<RunCounts>,
+    /// Present if a signal has reached no run in the last day.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreceived_signals: Option<UnreceivedSignalsInfo>,
 }
 
 open_enum! {

@@ -65,6 +65,9 @@ pub struct StepInfo {
     /// Whether another step started after the handler saw this failure. A redrive then keeps the failure.
     #[serde(default, skip_serializing_if = "is_false")]
     pub handled: bool,
+    /// Whether it is a failed step that the handler abandoned, and never saw fail.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub abandoned: bool,
 }
 
 impl StepInfo {
@@ -102,6 +105,7 @@ impl StepInfo {
             failing_since_ms: step.history.failing_since_ms,
             retry_at_ms: step.history.retry_at_ms,
             handled: step.history.is_handled,
+            abandoned: step.is_abandoned(),
         }
     }
 }
@@ -195,6 +199,9 @@ pub struct NewStep {
     /// Set this for a `running` step if the handler has seen a failure. It marks all recorded failures as `handled`.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
     pub after_failure: bool,
+    /// Instead of `result`, `error` and `state`: the handler has abandoned the step, which must never be called again.
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "is_false")]
+    pub abandoned: bool,
 }
 
 /// The result of recording a step.

@@ -52,6 +52,12 @@ impl DerivedIds {
         Self { seed, time_ms, counts: BTreeMap::new() }
     }
 
+    /// For a workflow's operation. Which event has woken its run may differ after a restore, so that does not count.
+    pub fn of_operation(id_prefix: &str, name: &str) -> Self {
+        let seed = hash(0, &[id_prefix, name].map(str::as_bytes));
+        Self { seed, time_ms: None, counts: BTreeMap::new() }
+    }
+
     /// For the reaction to a dead letter. The events of a later redrive must not look like its duplicates.
     #[must_use]
     pub fn for_dead_letter(self) -> Self {

@@ -40,12 +40,12 @@ pub enum LeaderRequest {
     CancelRuns(Box<CancelRuns>),
 }
 
-/// Cancels or terminates workflow runs of one key.
+/// Cancels, terminates or restarts workflow runs of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CancelRuns {
     pub group: GroupId,
     pub key: Bytes,
-    /// The full names of the [cancellation timers](crate::workflow::is_cancellation).
+    /// The full names of the [timers](crate::workflow::is_run_command).
     pub timers: Vec<String>,
     /// If a timer is new, the key's running events of these types are interrupted and redelivered.
     pub interrupts: Vec<TypeHash>,

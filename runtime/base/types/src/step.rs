@@ -19,6 +19,11 @@ use crate::limits::{STEP_INLINE_BYTES_MAX, STEP_OVERHEAD_BYTES};
 use crate::offset::TopicOffset;
 use crate::retry::RetryClass;
 
+/// The error of an [abandoned step](Step::is_abandoned). It is stored, so it must never change.
+pub const ABANDONED: &str = "the handler abandoned the step before it finished";
+/// The input of a workflow's `patched` that answers true, as JSON.
+pub const PATCH_INPUT: &[u8] = br#""tidings.patch""#;
+
 /// The journal's record of one step. It changes until the step [is finished](StepResult::is_finished).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
@@ -185,6 +190,30 @@ pub enum StepRefused {
 }
 
 impl Step {
+    /// When its latest call ended. A handler's finished steps have distinct ends, which order a replay.
+    pub const fn end_ms(&self) -> u64 {
+        self.started_ms.saturating_add(self.duration_ms)
+    }
+
+    /// Turns it into the record of a call that the handler has dropped. A redrive keeps that record.
+    pub fn abandon(&mut self) {
+        self.result = StepResult::Failed(ABANDONED.to_owned());
+        self.history.is_outcome_unknown = true;
+        self.history.is_handled = true;
+        self.history.retry_at_ms = None;
+    }
+
+    /// Whether the handler dropped its call, and so never saw it fail.
+    pub fn is_abandoned(&self) -> bool {
+        matches!(&self.result, StepResult::Failed(text) if text == ABANDONED)
+    }
+
+    /// Whether it shows that a workflow's run has taken a deploy's new branch.
+    pub fn is_patch(&self) -> bool {
+        matches!(&self.result, StepResult::Value(json) if json == "true")
+            && self.input_hash == Some(input_hash(PATCH_INPUT))
+    }
+
     /// The memory that it takes, which is at least its encoded size.
     pub fn n_bytes(&self) -> usize {
         STEP_OVERHEAD_BYTES + self.name.len() + self.result.as_bytes().len()

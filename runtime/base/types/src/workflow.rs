@@ -5,10 +5,11 @@
 //!   tidings.run        run                               the key's open Run
 //!   tidings.runs       TOKEN                             a queued or finished Run
 //!   tidings.queue      NUMBER                            QueuedRun
-//!   tidings.failed     TOKEN                             null; lets nodes count failed runs
+//!   tidings.failed     TOKEN                             null; lets nodes count failed runs that nobody has restarted
 //!   tidings.signals    NUMBER                            Signal
 //!   tidings.journal    TOKEN/GENERATION/p NUMBER         a page: an array of Record
 //!                      TOKEN/GENERATION/v HASH NUMBER    a chunk of a large Value, as a base64 string
+//!                      unreceived/NUMBER                 how many signals a recent event has dropped
 //!   tidings.expiry     DUE_MS/TOKEN/GENERATION           Expiry
 //! ```
 //!
@@ -16,6 +17,7 @@
 //! an ordinary ack, so erasure, backups and partition moves treat them like any other keyed state. All times are cluster
 //! time, in milliseconds since 1970.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
 
@@ -25,6 +27,7 @@ use sha2::{Digest, Sha256};
 
 pub use crate::event::WORKFLOW_TIMER_TYPE;
 use crate::filter::{EventFilter, EventFilters};
+use crate::step::ABANDONED;
 
 /// Maps and timers with this prefix belong to workflows. Handlers cannot name them, and deleting a state keeps them.
 pub const RESERVED_PREFIX: &str = "tidings.";
@@ -37,6 +40,8 @@ pub const QUEUE_MAP: &str = "tidings.queue";
 pub const FAILED_MAP: &str = "tidings.failed";
 pub const SIGNALS_MAP: &str = "tidings.signals";
 pub const JOURNAL_MAP: &str = "tidings.journal";
+/// Begins some entries in [`JOURNAL_MAP`]. The state machine counts the signals in each write to them.
+pub const UNRECEIVED_PREFIX: &str = "unreceived/";
 pub const EXPIRY_MAP: &str = "tidings.expiry";
 
 /// Ends the open run's sleep, times out its `receive`, or begins it.
@@ -49,6 +54,11 @@ pub const EXPIRY_TIMER: &str = "tidings.expiry";
 pub const CANCEL_TIMER_PREFIX: &str = "tidings.cancel:";
 /// Like [`CANCEL_TIMER_PREFIX`], but ends the run without calling its function.
 pub const TERMINATE_TIMER_PREFIX: &str = "tidings.terminate:";
+/// Followed by a [`Restart`].
+pub const RESTART_TIMER_PREFIX: &str = "tidings.restart:";
+
+/// Begins the error of an event whose run waits for code that fits it. Only its text is replicated.
+pub const DIVERGED_PREFIX: &str = "the code does not fit its run: ";
 
 /// The request type under which all asks of workflows are answered.
 pub const WORKFLOW_ASK_TYPE: &str = "tidings.workflow.v1";
@@ -75,8 +85,14 @@ pub const EARLY_SIGNAL_KEPT_MS: u64 = HOUR_MS;
 pub const QUEUED_RUNS_MAX: u64 = 10_000;
 /// Buffered signals per key.
 pub const SIGNALS_MAX: u64 = 1_000;
-/// The size of a buffered [`Signal`].
+/// The size of a buffered [`Signal`], and of all that a restart buffers again.
 pub const SIGNAL_BYTES_MAX: usize = 240 << 10;
+/// The signals that one event passes on to queued runs.
+pub const MOVED_SIGNALS_BYTES_MAX: usize = 256 << 10;
+/// The signals of earlier generations whose IDs a run remembers.
+pub const EARLIER_SIGNALS_MAX: usize = 256;
+/// The branches of a `select` or `join`, and also a run's losing asks.
+pub const BRANCHES_MAX: usize = 64;
 /// Records per generation.
 pub const RECORDS_MAX: usize = 10_000;
 /// Pages and chunks per generation.
@@ -178,6 +194,9 @@ pub struct Run {
     pub topic: String,
     /// Distinguishes this run from all others in idempotency keys and ask tokens.
     pub seed: String,
+    /// The start event's [identity](crate::derived_id::event_identity), which tells apart runs that reuse an ID.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub origin: String,
     pub state: RunState,
     /// The start event's payload, or the argument of the latest `continue_as_new`.
     pub input: Value,
@@ -212,6 +231,33 @@ pub struct Run {
     /// An open run without a wait is about to begin its generation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait: Option<Wait>,
+    /// The further unfinished branches of its `select` or `join`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_waits: Vec<Wait>,
+    /// The open asks that it does not await. Their answers are recorded without waking it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub losing_asks: Vec<Wait>,
+    /// The earliest deadline of the sleeps that have lost a `select`, and are neither awaited nor recorded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loser_due_ms: Option<u64>,
+    /// The [hashes](Signal::hash) of the latest signals that earlier generations received.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_signals: Vec<String>,
+    /// The idempotency keys that a restart has fixed, by step name. These steps may run before the kept ones are reached.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub step_keys: BTreeMap<String, String>,
+    /// Whether it began with another run's records, so that a cancellation may have something to undo.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_restart: bool,
+    /// The ID of the run that has restarted this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restarted_as: Option<String>,
+    /// Whether this generation has taken a patch's new branch.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_patch: bool,
+    /// The signals that were dropped at its end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub n_unreceived: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cancellation: Option<Cancellation>,
     /// A completed run's return value. Absent for `null`.
@@ -241,7 +287,7 @@ pub enum Cancellation {
     Raised,
 }
 
-/// The operation at which a run is suspended.
+/// A sleep, a receive or an ask that has begun and not ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wait {
     pub name: String,
@@ -258,6 +304,9 @@ pub struct Wait {
     /// Identifies an ask, as its context and in its requests' [`PARENT_HEADER`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
+    /// The sorted, distinct keys of an ask's requests, as a JSON array.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys: Option<Value>,
     /// While an ask passes a cancellation on in slices: how many of its sorted, distinct keys have got it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub n_cancelled_keys: Option<usize>,
@@ -272,6 +321,7 @@ pub enum Operation {
     Sleep,
     Receive,
     Ask,
+    Select,
 }
 
 /// A finished operation, which every replay finds by its name.
@@ -282,8 +332,8 @@ pub struct Record {
     pub outcome: Outcome,
     pub started_ms: u64,
     pub duration_ms: u64,
-    /// The result of a step or a `once`, a signal's payload, or an array of [`AskResult`]. A failed step has its error
-    /// text here. Absent for `null`.
+    /// The result of a step or a `once`, a signal's payload, an array of [`AskResult`], or the name of a `select`'s
+    /// winner. A failed step has its error text here. Absent for `null`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<Value>,
     /// A received signal's type.
@@ -292,6 +342,12 @@ pub struct Record {
     /// A received signal's caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ticket: Option<String>,
+    /// A received signal's [hash](Signal::hash).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signal_hash: Option<String>,
+    /// What it leaves unfinished: a `select`'s losers with a deadline, or an ask whose requests may still be running.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub left: Vec<Wait>,
     /// A step's input hash or an ask's [`keys_hash`], as 16 hex digits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub input_hash: Option<String>,
@@ -312,7 +368,7 @@ pub enum Outcome {
 }
 
 /// JSON of any size.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Value {
     /// The JSON text. It is a string, so that no language rounds its numbers while it rewrites a run.
@@ -340,6 +396,9 @@ pub struct QueuedRun {
     pub run: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
+    /// Its start event's type. Absent if an older library queued it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workflow: Option<String>,
 }
 
 /// An event that no `receive` has taken yet.
@@ -361,9 +420,35 @@ pub struct Signal {
     /// Set if it arrived before its run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_ms: Option<u64>,
+    /// When its first run ended without it. Only a run that had started by then may take it, and only with a filter.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub left_ms: Option<u64>,
+    /// Present if its type also starts its workflow, so that it begins the next run unless it is received.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start: Option<Starter>,
 }
 
-/// What to delete when an entry in [`EXPIRY_MAP`] is due.
+/// What a run keeps of its start event besides the ID, the type and the payload.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Starter {
+    pub origin: String,
+    pub caller: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<String>,
+}
+
+/// A request to start a new run from a finished one. It reaches their key as a timer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Restart {
+    /// The finished run's token.
+    pub run_token: String,
+    /// How many of its records the new run begins with.
+    pub n_kept: usize,
+    /// When it was requested, which makes the new run's ID unique.
+    pub at_ms: u64,
+}
+
+/// What to do when an entry in [`EXPIRY_MAP`] is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Expiry {
@@ -371,6 +456,8 @@ pub enum Expiry {
     Run,
     /// The journal of a generation that `continue_as_new` has ended.
     Journal,
+    /// Cancels the children of a run that has failed or was cancelled, from the key with this number on.
+    Children { n_cancelled: usize },
     /// Only this entry, which shows that the key has had a run.
     Tombstone,
 }
@@ -390,6 +477,24 @@ impl Run {
     pub fn key_prefix(&self) -> String {
         format!("{}/{}", self.seed, self.generation)
     }
+
+    /// From this and an operation's name derive the IDs of that operation's requests and emitted events.
+    pub fn id_prefix(&self) -> String {
+        format!("{}/{}", self.key_prefix(), self.origin)
+    }
+
+    /// The waits that wake it when they end.
+    pub fn awaited(&self) -> impl Iterator<Item = &Wait> {
+        self.wait.iter().chain(&self.other_waits)
+    }
+
+    /// Whether the libraries of format 1 would misread it.
+    pub fn needs_newer_reader(&self) -> bool {
+        self.has_patch
+            || self.is_restart
+            || !self.other_waits.is_empty()
+            || !self.losing_asks.is_empty()
+    }
 }
 
 /// Names the run in an error.
@@ -403,7 +508,7 @@ impl Wait {
     /// The error for a function that has arrived at `place` without passing this open wait.
     pub fn missed_at(&self, place: &str) -> String {
         format!(
-            "it is waiting at {:?}, but the function reached {place} without that wait; restore the wait, and guard the \
+            "it is waiting at {:?}, but the function reached {place} without that wait; restore the wait, or guard the \
              change with `patched`",
             self.name
         )
@@ -422,6 +527,8 @@ impl Record {
             value: None,
             event_type: None,
             ticket: None,
+            signal_hash: None,
+            left: Vec::new(),
             input_hash: None,
             outcome_unknown: false,
         }
@@ -444,6 +551,50 @@ impl Record {
     /// The error text of a step that has not succeeded.
     pub fn step_error(&self) -> String {
         serde_json::from_str(self.json()).unwrap_or_else(|_| self.json().to_owned())
+    }
+
+    pub const fn end_ms(&self) -> u64 {
+        self.started_ms.saturating_add(self.duration_ms)
+    }
+
+    /// Whether it is the record of an [abandoned step](crate::step::Step::is_abandoned).
+    pub fn is_abandoned(&self) -> bool {
+        let has_its_text =
+            matches!(&self.value, Some(Value::Json(json)) if json.trim_matches('"') == ABANDONED);
+        self.kind == Operation::Step && self.outcome == Outcome::Failed && has_its_text
+    }
+}
+
+impl Signal {
+    /// Identifies it among a run's signals, also if it is published again.
+    pub fn hash(&self) -> String {
+        keys_hash(&[self.topic.clone(), self.event_type.clone(), self.id.clone()])
+    }
+}
+
+impl Restart {
+    /// The restart that a timer with this name requests.
+    pub fn of_timer(name: &str) -> Option<Self> {
+        let (run_token, numbers) = name.strip_prefix(RESTART_TIMER_PREFIX)?.split_once(':')?;
+        let (n_kept, at_ms) = numbers.split_once(':')?;
+        let (n_kept, at_ms) = (n_kept.parse().ok()?, at_ms.parse().ok()?);
+        Some(Self { run_token: run_token.to_owned(), n_kept, at_ms })
+    }
+
+    pub fn timer_name(&self) -> String {
+        format!("{RESTART_TIMER_PREFIX}{}:{}:{}", self.run_token, self.n_kept, self.at_ms)
+    }
+
+    /// The new run's ID, given the finished run's.
+    pub fn new_id(&self, id: &str) -> String {
+        format!("{id}+{}", self.at_ms)
+    }
+
+    /// Whether the new run has this ID.
+    pub fn starts(&self, new_id: &str) -> bool {
+        new_id
+            .rsplit_once('+')
+            .is_some_and(|(id, _)| token(id) == self.run_token && self.new_id(id) == new_id)
     }
 }
 
@@ -498,7 +649,9 @@ pub fn is_reserved(name: &str) -> bool {
     name.starts_with(RESERVED_PREFIX)
 }
 
-/// Whether a timer cancels or terminates runs.
-pub fn is_cancellation(timer_name: &str) -> bool {
-    timer_name.starts_with(CANCEL_TIMER_PREFIX) || timer_name.starts_with(TERMINATE_TIMER_PREFIX)
+/// Whether a timer cancels, terminates or restarts runs. Only the leader sets these.
+pub fn is_run_command(timer_name: &str) -> bool {
+    [CANCEL_TIMER_PREFIX, TERMINATE_TIMER_PREFIX, RESTART_TIMER_PREFIX]
+        .iter()
+        .any(|prefix| timer_name.starts_with(prefix))
 }

@@ -10,8 +10,9 @@
 //! stopped first, and none of them starts before all have exited. So two incarnations of a child
 //! never overlap.
 //!
-//! A crash with an event to blame costs that event an attempt, and the child restarts at once. After any other
-//! crash it restarts with a back-off, for ever, unless the author has chosen escalation.
+//! A crash with an event to blame costs that event an attempt, and the child restarts at once, unless it is an
+//! actor that keeps crashing without ever replying. After any other crash it restarts with a back-off, for ever, unless
+//! the author has chosen escalation.
 //!
 //! A child is *up* once it has shown that it works: a worker has constructed its service, and a task has
 //! survived its [probation](Supervision::probation). A child that crashes before that is *failing* until it is up.
@@ -23,7 +24,7 @@ use std::time::Duration;
 
 use tidings_types::limits::RESTART_DELAY_MIN;
 
-use crate::supervision::restart::CrashHistory;
+use crate::supervision::restart::{CrashHistory, fruitless_delay};
 
 /// Which other children restart when one child restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,6 +57,8 @@ pub enum ExitReason {
     Done,
     /// The child crashed because of an event. The event is charged with a failed attempt.
     OverEvent,
+    /// As `OverEvent`, for an actor that has not replied to any call since it started.
+    OverFirstCall,
     /// The child crashed.
     Crashed,
 }
@@ -122,6 +125,8 @@ pub struct Supervision {
 struct Child {
     restart: Restart,
     crashes: CrashHistory,
+    /// Its consecutive exits with [`ExitReason::OverFirstCall`].
+    n_fruitless: u32,
     /// When its last incarnation started.
     started: Duration,
     /// Whether it was up, and has not crashed since by its own fault. It may be restarting because of an event.
@@ -161,6 +166,7 @@ impl Supervision {
         let child = |&restart| Child {
             restart,
             crashes: CrashHistory::new(),
+            n_fruitless: 0,
             started: Duration::ZERO,
             works: false,
             phase: ChildPhase::Waiting,
@@ -254,6 +260,12 @@ impl Supervision {
             return self.continue_restart(actions);
         }
         let uptime = now.saturating_sub(child.started);
+        if exit_reason == ExitReason::OverFirstCall {
+            child.n_fruitless = child.n_fruitless.saturating_add(1);
+            let after = fruitless_delay(child.n_fruitless).saturating_sub(uptime);
+            return self.restart(idx, after, actions);
+        }
+        child.n_fruitless = 0;
         // A permanent task may do its work and return, but a task that returns at once has done none.
         if exit_reason == ExitReason::OverEvent
             || (exit_reason == ExitReason::Done && uptime >= RESTART_DELAY_MIN)

@@ -84,6 +84,8 @@ pub enum Recall {
 pub struct RunningEvent {
     pub delivery: Delivery,
     pub since: Duration,
+    /// What its steps have added to its handler's timeout.
+    pub extension: Duration,
 }
 
 /// The batches of one worker, which has one at a time.
@@ -148,7 +150,11 @@ impl WorkerBatches {
             if !self.failed_keys.contains(delivery.event.key_hash) {
                 self.started_at.get_or_insert(now);
                 self.run.start(&mut delivery);
-                self.running.push_back(RunningEvent { delivery: delivery.clone(), since: now });
+                self.running.push_back(RunningEvent {
+                    delivery: delivery.clone(),
+                    since: now,
+                    extension: Duration::ZERO,
+                });
                 return Some(delivery);
             }
             self.outcomes.push(Outcome::new(&delivery, DeliveryResult::NotStarted, Duration::ZERO));
@@ -226,6 +232,13 @@ impl WorkerBatches {
         }
     }
 
+    /// Postpones the timeout of a running event's handler.
+    pub fn extend_timeout(&mut self, event: TopicOffset, by: Duration) {
+        if let Some(running) = self.running.iter_mut().find(|it| it.delivery.address() == event) {
+            running.extension += by;
+        }
+    }
+
     fn unfinished_mut(&mut self, event: TopicOffset) -> Option<&mut Delivery> {
         let running = self.running.iter_mut().map(|running| &mut running.delivery);
         running.chain(&mut self.rest).find(|it| it.address() == event)
@@ -246,7 +259,7 @@ impl WorkerBatches {
     /// # Panics
     /// If no event is running.
     pub fn finish(&mut self, mut result: DeliveryResult, now: Duration) {
-        let RunningEvent { delivery, since } =
+        let RunningEvent { delivery, since, .. } =
             self.running.pop_front().expect("the caller has started an event");
         self.failed_keys.keep_order(delivery.event.key_hash, &mut result);
         let mut outcome = Outcome::new(&delivery, result, now.saturating_sub(since));

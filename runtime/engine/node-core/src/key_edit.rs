@@ -6,7 +6,7 @@ use tidings_types::id::TypeHash;
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::leader_request::CancelRuns;
 use tidings_types::limits::{KEY_CANCELLATIONS_MAX, TIMER_NAME_BYTES_MAX};
-use tidings_types::workflow::{CANCEL_TIMER_PREFIX, TERMINATE_TIMER_PREFIX, is_cancellation};
+use tidings_types::workflow::{CANCEL_TIMER_PREFIX, is_run_command};
 
 use crate::input::StateEdit;
 
@@ -59,7 +59,7 @@ pub(crate) fn with_cancellations(
     let n_before = row.timers.len();
     let key_bit = row.timers.first().map_or(0, |timer| timer.token & RowTimer::HEX_KEY_BIT);
     for name in names {
-        if !is_cancellation(name) || name.len() > TIMER_NAME_BYTES_MAX {
+        if !is_run_command(name) || name.len() > TIMER_NAME_BYTES_MAX {
             return Err(Refused::Malformed);
         }
         if row.timers.iter().all(|timer| timer.name != *name) {
@@ -70,12 +70,12 @@ pub(crate) fn with_cancellations(
             });
         }
     }
-    for prefix in [CANCEL_TIMER_PREFIX, TERMINATE_TIMER_PREFIX] {
-        if row.timers.iter().filter(|it| it.name.starts_with(prefix)).count()
-            > KEY_CANCELLATIONS_MAX
-        {
-            return Err(Refused::TooManyCancellations);
-        }
+    // Only operators terminate and restart runs, so these share a capacity that no other caller can use up.
+    let commands = row.timers.iter().filter(|timer| is_run_command(&timer.name));
+    let (cancellations, others): (Vec<_>, Vec<_>) =
+        commands.partition(|timer| timer.name.starts_with(CANCEL_TIMER_PREFIX));
+    if cancellations.len().max(others.len()) > KEY_CANCELLATIONS_MAX {
+        return Err(Refused::TooManyCancellations);
     }
     Ok((row.timers.len() > n_before).then_some(row))
 }
@@ -83,6 +83,7 @@ pub(crate) fn with_cancellations(
 #[cfg(test)]
 mod tests {
     use tidings_types::limits::KEY_TIMERS_MAX;
+    use tidings_types::workflow::TERMINATE_TIMER_PREFIX;
 
     use super::*;
 

@@ -1,19 +1,16 @@
 //! An activation: what a run's function needs for one call, from its top to its first unfinished wait.
 
-use std::mem;
-
-use tidings_api::{AnswerInfo, AnswerOutcome};
 use tidings_core::worker_batches::entry_view::NameRange;
-use tidings_types::ask::{AnswersPage, AnswersQuery};
-use tidings_types::workflow::{
-    AskResult, Operation, Outcome, Record, Run, Signal, Value, Wait, keys_hash, token,
-};
+use tidings_types::layout::entries::EntryWrites;
+use tidings_types::workflow::{Operation, Outcome, Record, Run, Signal, Value, Wait, token};
 
+use crate::answers::Answered;
 use crate::changes::Changes;
-use crate::context::Context;
+use crate::context::{Context, PageReader};
 use crate::error::Result;
-use crate::journal::{pages_from, read_value};
-use crate::table::{SIGNALS, View, json_text};
+use crate::journal::{Journal, pages_from, read_value};
+use crate::table::{SIGNALS, View, decode};
+use crate::waits::record_of_wait;
 
 /// What a record or a signal adds to a page besides its value.
 const ITEM_OVERHEAD_BYTES: usize = 256;
@@ -24,8 +21,6 @@ pub struct Activation {
     /// Its `cancellation` includes a pending one.
     pub(crate) run: Run,
     pub(crate) trigger: Trigger,
-    /// Whether the run had stored a cancellation, and not raised it.
-    pub(crate) was_cancelling: bool,
     /// What routing has changed.
     pub(crate) changes: Changes,
 }
@@ -35,8 +30,8 @@ pub struct Activation {
 pub(crate) enum Trigger {
     Nothing,
     Timer { due_ms: u64 },
-    Signal { signal: Signal, is_bufferable: bool },
-    Answers { ask: u64, first: AnswersPage },
+    Signal { signal: Box<Signal>, is_bufferable: bool },
+    Answers(Box<Answered>),
 }
 
 /// Consecutive records or signals: at least one if any remain, and no more once they have the wanted size.
@@ -53,6 +48,15 @@ pub struct RecordPlace {
     /// The tail counts as the last page.
     pub page: u64,
     pub idx: usize,
+}
+
+/// The signals that an activation's run may receive.
+#[derive(Debug)]
+pub struct Candidates {
+    run_token: String,
+    has_buffer: bool,
+    /// The handled event, if it is a signal.
+    handled: Option<Signal>,
 }
 
 /// A signal that a `receive` may take.
@@ -72,6 +76,14 @@ pub enum SignalPlace {
 }
 
 impl Trigger {
+    pub(crate) fn of(signal: Signal, is_bufferable: bool) -> Self {
+        Self::Signal { signal: Box::new(signal), is_bufferable }
+    }
+
+    pub(crate) fn signal(&self) -> Option<&Signal> {
+        if let Self::Signal { signal, .. } = self { Some(signal) } else { None }
+    }
+
     /// Whether the event is a signal that becomes a dead letter unless it is received, so no other may advance the run.
     pub(crate) const fn hides_buffer(&self) -> bool {
         matches!(self, Self::Signal { is_bufferable: false, .. })
@@ -90,9 +102,9 @@ impl Activation {
         &self.run
     }
 
-    /// Whether the open wait is a `receive` that times out unless a signal matches.
-    pub fn has_timed_out(&self) -> bool {
-        self.run.wait.as_ref().is_some_and(|wait| wait.kind == Operation::Receive) && self.is_due()
+    /// Whether this is an awaited `receive` that times out unless a signal matches.
+    pub fn has_timed_out(&self, wait: &Wait) -> bool {
+        wait.kind == Operation::Receive && self.is_due(wait)
     }
 
     /// The function's argument, as JSON.
@@ -103,7 +115,7 @@ impl Activation {
         read_value(self.view(cx), &self.run, self.run.input.clone()).await
     }
 
-    /// The finished operations, oldest first, with inline values. They include an open sleep or ask that the event ends.
+    /// The finished operations, oldest first, with inline values. They include the sleeps and the ask that end now.
     ///
     /// # Errors
     /// If a read fails.
@@ -135,102 +147,64 @@ impl Activation {
                 }
             }
             if is_tail {
-                items.extend(self.ended_wait(cx).await?);
+                items.extend(self.ended_waits(cx).await?);
                 return Ok(Page { items, next: None });
             }
             place = RecordPlace { page: place.page + 1, idx: 0 };
         }
     }
 
-    /// The signals that the run may receive, oldest first.
-    ///
-    /// # Errors
-    /// If a read fails.
-    pub async fn signals(
-        &self,
-        cx: Context<'_>,
-        from: SignalPlace,
-        n_bytes_wanted: usize,
-    ) -> Result<Page<Candidate, SignalPlace>> {
-        let mut items = Vec::new();
-        if let SignalPlace::Buffered(from) = from
-            && !self.trigger.hides_buffer()
-        {
-            let mut n_bytes = 0;
-            let mut buffer = SIGNALS.cursor_in(NameRange { from: Some(from), ..NameRange::ALL });
-            while let Some((name, signal)) = buffer.next(self.view(cx)).await? {
-                let place = SignalPlace::Buffered(name);
-                if n_bytes >= n_bytes_wanted {
-                    return Ok(Page { items, next: Some(place) });
-                }
-                if is_for(&self.run, &signal) {
-                    n_bytes += signal.json.len() + ITEM_OVERHEAD_BYTES;
-                    items.push(Candidate { place, signal });
-                }
-            }
-        }
-        if let Trigger::Signal { signal, .. } = &self.trigger {
-            items.push(Candidate { place: SignalPlace::Event, signal: signal.clone() });
-        }
-        Ok(Page { items, next: None })
-    }
-
-    /// The record of the open sleep or ask, if the event ends it.
-    pub(crate) async fn ended_wait(&self, cx: Context<'_>) -> Result<Option<Record>> {
-        let Some(wait) = &self.run.wait else { return Ok(None) };
-        match &self.trigger {
-            Trigger::Answers { ask, first } => self.answered(cx, wait, *ask, first).await.map(Some),
-            _ if wait.kind == Operation::Sleep && self.is_due() => {
-                Ok(Some(record_of_wait(cx, wait, Outcome::Succeeded)))
-            }
-            _ => Ok(None),
+    pub fn candidates(&self) -> Candidates {
+        Candidates {
+            run_token: token(&self.run.id),
+            has_buffer: !self.trigger.hides_buffer(),
+            handled: self.trigger.signal().cloned(),
         }
     }
 
-    async fn answered(
-        &self,
-        cx: Context<'_>,
-        wait: &Wait,
-        ask: u64,
-        first: &AnswersPage,
-    ) -> Result<Record> {
-        let mut results = Vec::new();
-        let mut keys = Vec::new();
-        let mut outcome = Outcome::Succeeded;
-        let mut page = first.clone();
-        loop {
-            for item in mem::take(&mut page.items) {
-                let answer = AnswerInfo::from(item);
-                if answer.outcome == AnswerOutcome::Cancelled && self.was_cancelling {
-                    outcome = Outcome::Cancelled;
-                } else if answer.outcome != AnswerOutcome::Replied && outcome == Outcome::Succeeded
-                {
-                    outcome = Outcome::Failed;
-                }
-                keys.push(answer.key.unwrap_or_default());
-                results.push(AskResult {
-                    outcome: answer.outcome.to_string(),
-                    reply: answer.reply.filter(|json| json.get() != "null"),
-                    error: answer.error,
-                });
+    /// The records of the waits that end without the function.
+    pub(crate) async fn ended_waits(&self, cx: Context<'_>) -> Result<Vec<Record>> {
+        let mut records = self.overdue_losers(cx).await?;
+        for wait in self.run.awaited() {
+            if wait.kind == Operation::Sleep && self.is_due(wait) {
+                records.push(record_of_wait(cx, wait, Outcome::Succeeded));
             }
-            let Some(from) = page.next else { break };
-            page = cx.reader.answers(AnswersQuery { ask, late: None, from }).await?;
         }
-        // An erasure or a schema may have changed the keys, and then a replay cannot check them.
-        let hash = keys_hash(&keys);
-        let has_own_keys = wait.token == Some(ask_token(&self.run, wait, &hash));
-        Ok(Record {
-            value: Some(Value::Json(json_text(&results))),
-            input_hash: has_own_keys.then_some(hash),
-            ..record_of_wait(cx, wait, outcome)
-        })
+        if let Trigger::Answers(answered) = &self.trigger {
+            records.push(answered.record(cx, &self.run).await?);
+        }
+        Ok(records)
     }
 
-    /// Whether the event is the timer of the open wait's deadline.
-    fn is_due(&self) -> bool {
-        let until_ms = self.run.wait.as_ref().and_then(|wait| wait.until_ms);
-        matches!((&self.trigger, until_ms), (Trigger::Timer { due_ms }, Some(until_ms)) if *due_ms >= until_ms)
+    /// A sleep that has lost a `select` has no timer, so it ends once the run has seen a later time of the cluster. That
+    /// time must be the same in every attempt, and must not come from a publisher's clock.
+    async fn overdue_losers(&self, cx: Context<'_>) -> Result<Vec<Record>> {
+        let event_ms = match self.trigger {
+            Trigger::Timer { due_ms } => due_ms,
+            Trigger::Answers(_) => cx.event.time_ms,
+            Trigger::Nothing | Trigger::Signal { .. } => 0,
+        };
+        let now_ms = self.run.awaited().map(|wait| wait.started_ms).fold(event_ms, u64::max);
+        let mut records = Vec::new();
+        if self.run.loser_due_ms.is_none_or(|due_ms| due_ms > now_ms) {
+            return Ok(records);
+        }
+        for wait in Journal::read(self.view(cx), &self.run).await?.losers.into_values() {
+            if wait.kind == Operation::Sleep
+                && let Some(until_ms) = wait.until_ms.filter(|&until_ms| until_ms <= now_ms)
+                && self.run.awaited().all(|awaited| awaited.name != wait.name)
+            {
+                let duration_ms = until_ms.saturating_sub(wait.started_ms);
+                records
+                    .push(Record { duration_ms, ..record_of_wait(cx, &wait, Outcome::Succeeded) });
+            }
+        }
+        Ok(records)
+    }
+
+    /// Whether the event is the timer of this wait's deadline.
+    fn is_due(&self, wait: &Wait) -> bool {
+        matches!((&self.trigger, wait.until_ms), (Trigger::Timer { due_ms }, Some(until_ms)) if *due_ms >= until_ms)
     }
 
     fn view<'a>(&'a self, cx: Context<'a>) -> View<'a> {
@@ -238,21 +212,44 @@ impl Activation {
     }
 }
 
-/// Whether a buffered signal is addressed to this run, or to none.
-pub(crate) fn is_for(run: &Run, signal: &Signal) -> bool {
-    signal.run.as_ref().is_none_or(|target| *target == token(&run.id))
-}
-
-/// The record of an open wait that the handled event ends, however long its later steps are retried.
-pub(crate) fn record_of_wait(cx: Context<'_>, wait: &Wait, outcome: Outcome) -> Record {
-    Record {
-        outcome,
-        duration_ms: cx.now_ms.min(cx.event.time_ms).saturating_sub(wait.started_ms),
-        ..Record::new(wait.name.clone(), wait.kind, wait.started_ms)
+impl Candidates {
+    /// The signals from this place on, oldest first.
+    ///
+    /// # Errors
+    /// If a read fails.
+    pub async fn page(
+        &self,
+        reader: &dyn PageReader,
+        from: SignalPlace,
+        n_bytes_wanted: usize,
+    ) -> Result<Page<Candidate, SignalPlace>> {
+        let mut items = Vec::new();
+        if let SignalPlace::Buffered(from) = from
+            && self.has_buffer
+        {
+            let no_writes = EntryWrites::default();
+            let mut n_bytes = 0;
+            let mut buffer = SIGNALS.cursor_in(NameRange { from: Some(from), ..NameRange::ALL });
+            while let Some((name, entry)) = buffer.next_under(reader, &no_writes).await? {
+                let signal: Signal = decode(&name, &entry)?;
+                let place = SignalPlace::Buffered(name);
+                if n_bytes >= n_bytes_wanted {
+                    return Ok(Page { items, next: Some(place) });
+                }
+                if is_for(&self.run_token, &signal) {
+                    n_bytes += signal.json.len() + ITEM_OVERHEAD_BYTES;
+                    items.push(Candidate { place, signal });
+                }
+            }
+        }
+        items.extend(
+            self.handled.clone().map(|signal| Candidate { place: SignalPlace::Event, signal }),
+        );
+        Ok(Page { items, next: None })
     }
 }
 
-/// The [token](Wait::token) of an ask whose requests' keys have this hash.
-pub(crate) fn ask_token(run: &Run, wait: &Wait, keys_hash: &str) -> String {
-    token(&format!("{}\n{}\n{}\n{keys_hash}", run.key_prefix(), wait.name, wait.started_ms))
+/// Whether a buffered signal is addressed to this run, or to none.
+pub(crate) fn is_for(run_token: &str, signal: &Signal) -> bool {
+    signal.run.as_ref().is_none_or(|target| target == run_token)
 }

@@ -10,6 +10,8 @@ use tidings_types::workflow::{JOURNAL_MAP, Signal};
 
 /// The part of an ack or a checkpoint that one kind of bulk work may fill.
 pub(crate) const SLICE_BYTES: usize = 512 << 10;
+/// Changes of this size fit beside the largest state.
+const SURE_BYTES_MAX: usize = 64 << 10;
 /// An ack above this size stores its chunks with checkpoints first. The margin covers its framing.
 const ACK_BYTES_MAX: usize = TRANSACTION_BYTES_MAX - (128 << 10);
 
@@ -22,15 +24,26 @@ pub struct Changes {
     /// In order, because a reply to the handled event replaces its deferral.
     pub replies: Vec<Reply>,
     pub dead_letters: Vec<ExpiredSignal>,
-    /// The token under which the host sends the requests of the turn's new ask. It is the ask's context, and each
-    /// request's [parent](tidings_types::workflow::PARENT_HEADER).
-    pub ask_token: Option<String>,
+    /// The turn's new asks, whose requests the host sends.
+    pub asks: Vec<SentAsk>,
     /// The host cancels them before the ack, so that a crash cannot forget them.
-    pub cancelled: Option<Children>,
+    pub cancelled: Vec<Children>,
+    /// Present if the event counts as skipped, although it changes something.
+    pub skip_reason: Option<String>,
     /// The names of the journal chunks among `entries`.
     pub(crate) chunks: BTreeSet<String>,
+    /// The signals that the event has dropped.
+    pub(crate) n_unreceived: u64,
     /// Whether only `entries` count, and the event must return after they are stored.
     pub(crate) is_partial: bool,
+}
+
+/// An ask that begins with this event.
+#[derive(Debug, PartialEq, Eq)]
+pub struct SentAsk {
+    pub name: String,
+    /// Its context, and each request's [parent](tidings_types::workflow::PARENT_HEADER).
+    pub token: String,
 }
 
 /// The requests that one ask has sent to some keys.
@@ -50,6 +63,11 @@ pub struct ExpiredSignal {
 }
 
 impl Changes {
+    /// Whether no quota or size limit can reject these changes, so that a step needs no record of its own beside them.
+    pub fn is_sure_to_commit(&self, key: &[u8]) -> bool {
+        self.asks.is_empty() && self.entries.n_bytes(key) <= SURE_BYTES_MAX
+    }
+
     /// The writes to store instead of an ack of `n_ack_bytes`, which include [`entries`](Self::entries). The event is
     /// then handled again. `None` if the host should ack.
     pub fn checkpoint(&self, key: &[u8], n_ack_bytes: usize) -> Option<EntryWrites> {

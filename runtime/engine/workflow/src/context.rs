@@ -36,25 +36,28 @@ pub struct Context<'a> {
 /// Reads the handled key as it was before the event. All calls for one attempt must see the same entries.
 ///
 /// The engine asks for maps that may be empty, so an implementation should answer those without I/O.
-pub trait Reader: Sync {
+pub trait Reader: PageReader {
     fn get<'a>(
         &'a self,
         map: &'static str,
         name: &'a str,
     ) -> BoxFuture<'a, Result<Option<MapEntry>>>;
 
-    /// The first entries in a range: at least one if it has any, and a bounded number of bytes.
-    fn page(&self, map: &'static str, range: NameRange) -> BoxFuture<'_, Result<EntryPage>>;
-
     fn count(&self, map: &'static str) -> BoxFuture<'_, Result<u64>>;
 
     fn answers(&self, query: AnswersQuery) -> BoxFuture<'_, Result<AnswersPage>>;
 
-    /// The steps that all attempts of the event have recorded, including this one.
+    /// The steps that all attempts of the event have recorded so far.
     fn steps(&self) -> BoxFuture<'_, Result<Vec<Step>>>;
 }
 
-/// The result of [`Reader::page`].
+/// The part of a [`Reader`] that visits a map.
+pub trait PageReader: Sync {
+    /// The first entries in a range: at least one if it has any, and a bounded number of bytes.
+    fn page(&self, map: &'static str, range: NameRange) -> BoxFuture<'_, Result<EntryPage>>;
+}
+
+/// The result of [`PageReader::page`].
 #[derive(Debug, Default)]
 pub struct EntryPage {
     pub entries: Vec<(String, MapEntry)>,

@@ -21,6 +21,9 @@ pub enum EngineError {
     /// The function has broken a rule, so the key waits for an operator.
     #[error("{0}")]
     Pause(String),
+    /// The function does not fit its run, which waits for a deploy.
+    #[error("{0}")]
+    Diverged(String),
     /// The key waits for a version that can read its entries. The text may quote them.
     #[error("{0}")]
     Unreadable(String),

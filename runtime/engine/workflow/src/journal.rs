@@ -1,14 +1,15 @@
 //! One generation's journal: it stores records as a tail, pages and chunks, and reads their values back.
 
-use std::collections::BTreeSet;
-use std::mem;
+use std::collections::{BTreeMap, BTreeSet};
+use std::{mem, slice};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tidings_core::worker_batches::entry_view::NameRange;
 use tidings_types::workflow::{
-    CHUNK_BYTES, INLINE_TOTAL_BYTES_MAX, INLINE_VALUE_BYTES_MAX, JOURNAL_BYTES_MAX, PAGE_BYTES_MAX,
-    RECORDS_MAX, Record, Run, TAIL_BYTES_MAX, Value, journal_prefix, padded, token,
+    CHUNK_BYTES, INLINE_TOTAL_BYTES_MAX, INLINE_VALUE_BYTES_MAX, JOURNAL_BYTES_MAX, Operation,
+    PAGE_BYTES_MAX, RECORDS_MAX, Record, Run, TAIL_BYTES_MAX, Value, Wait, journal_prefix, padded,
+    token,
 };
 
 use crate::changes::Changes;
@@ -18,6 +19,8 @@ use crate::table::{CHUNKS, Cursor, PAGES, View, decode, json_text};
 
 /// A value of this size is no larger than a reference to its chunks.
 const ALWAYS_INLINE_BYTES: usize = 64;
+/// An ask's larger keys become chunks, because a run can have many open asks.
+const INLINE_KEYS_BYTES_MAX: usize = 512;
 
 /// A journal without its values, to which one event appends.
 pub(crate) struct Journal {
@@ -30,6 +33,12 @@ pub(crate) struct Journal {
     /// The size of its pages and chunks.
     n_bytes: usize,
     n_inlined_bytes: usize,
+    /// The sleeps and receives that have lost a `select` and have no record, by name.
+    pub(crate) losers: BTreeMap<String, Wait>,
+    /// The ended asks whose requests may still be running, oldest first.
+    pub(crate) unanswered: Vec<Wait>,
+    /// The hashes of the received signals, oldest first.
+    pub(crate) signals: Vec<String>,
 }
 
 impl Journal {
@@ -42,6 +51,9 @@ impl Journal {
             n_pages: 0,
             n_bytes: 0,
             n_inlined_bytes: 0,
+            losers: BTreeMap::new(),
+            unanswered: Vec::new(),
+            signals: Vec::new(),
         };
         let mut pages = pages_from(run, 0);
         while run.has_journal
@@ -68,18 +80,26 @@ impl Journal {
         run: &mut Run,
         records: Vec<Record>,
     ) -> Result {
-        self.shrink(reader, changes, &mut run.input).await?;
+        self.shrink(reader, changes, &mut run.input, INLINE_VALUE_BYTES_MAX).await?;
         for mut record in records {
-            if !self.names.insert(record.name.clone()) {
+            if self.has(&record.name) {
                 return Err(EngineError::Pause(format!(
                     "the name {:?} is used twice; give each step and wait its own name",
                     record.name
                 )));
             }
             if let Some(value) = &mut record.value {
-                self.shrink(reader, changes, value).await?;
+                self.shrink(reader, changes, value, INLINE_VALUE_BYTES_MAX).await?;
             }
+            for wait in &mut record.left {
+                self.shrink_keys(reader, changes, wait).await?;
+            }
+            self.note_records(slice::from_ref(&record));
             run.tail.push(record);
+        }
+        let open = run.wait.iter_mut().chain(&mut run.other_waits).chain(&mut run.losing_asks);
+        for wait in open {
+            self.shrink_keys(reader, changes, wait).await?;
         }
         if json_text(&run.tail).len() > TAIL_BYTES_MAX {
             self.write_pages(changes, mem::take(&mut run.tail));
@@ -106,6 +126,15 @@ impl Journal {
             if let Some(value) = &record.value {
                 self.note_value(value);
             }
+            self.signals.extend(record.signal_hash.clone());
+            self.losers.remove(&record.name);
+            for wait in &record.left {
+                if wait.kind == Operation::Ask {
+                    self.unanswered.push(wait.clone());
+                } else {
+                    self.losers.insert(wait.name.clone(), wait.clone());
+                }
+            }
         }
     }
 
@@ -119,15 +148,26 @@ impl Journal {
         is_new
     }
 
+    async fn shrink_keys(
+        &mut self,
+        reader: &dyn Reader,
+        changes: &mut Changes,
+        wait: &mut Wait,
+    ) -> Result {
+        let Some(keys) = &mut wait.keys else { return Ok(()) };
+        self.shrink(reader, changes, keys, INLINE_KEYS_BYTES_MAX).await
+    }
+
     async fn shrink(
         &mut self,
         reader: &dyn Reader,
         changes: &mut Changes,
         value: &mut Value,
+        inline_bytes_max: usize,
     ) -> Result {
         let Value::Json(json) = value else { return Ok(()) };
         let has_capacity = self.n_inlined_bytes < INLINE_TOTAL_BYTES_MAX;
-        let limit = if has_capacity { INLINE_VALUE_BYTES_MAX } else { ALWAYS_INLINE_BYTES };
+        let limit = if has_capacity { inline_bytes_max } else { ALWAYS_INLINE_BYTES };
         if json.len() <= limit {
             self.n_inlined_bytes += json.len();
             return Ok(());
@@ -196,6 +236,6 @@ pub(crate) async fn read_value(view: View<'_>, run: &Run, value: Value) -> Resul
     String::from_utf8(json).map_err(|error| unreadable(&prefix, error))
 }
 
-fn prefix_of(run: &Run) -> String {
+pub(crate) fn prefix_of(run: &Run) -> String {
     journal_prefix(&token(&run.id), run.generation)
 }

@@ -4,18 +4,22 @@
 //! Either way, the host gets [`Changes`] to commit with the event.
 
 mod activation;
+mod answers;
 mod changes;
 mod context;
 mod error;
 mod journal;
+mod progress;
 mod routing;
 mod runs;
 mod table;
 mod turn;
+mod waits;
 
-pub use activation::{Activation, Candidate, Page, RecordPlace, SignalPlace};
-pub use changes::{Changes, Children, ExpiredSignal};
-pub use context::{Context, EntryPage, Reader};
+pub use activation::{Activation, Candidate, Candidates, Page, RecordPlace, SignalPlace};
+pub use changes::{Changes, Children, ExpiredSignal, SentAsk};
+pub use context::{Context, EntryPage, PageReader, Reader};
 pub use error::EngineError;
 pub use routing::{Routed, route};
-pub use turn::{Ending, Finished, NewWait, SignalReply, Turn, WaitEnd, changed_ask};
+pub use turn::{Ending, Finished, SignalReply, Turn};
+pub use waits::{NewWait, WaitEnd, changed_ask};

@@ -4,19 +4,23 @@ use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use tidings_api::payload::is_tombstone;
 use tidings_types::ask::{AnswersQuery, EndedAsk};
+use tidings_types::derived_id::event_identity;
 use tidings_types::layout::reply::caller_of;
 use tidings_types::timer::FiredTimer;
 use tidings_types::workflow::{
     CANCEL_TIMER_PREFIX, Cancellation, EARLY_SIGNAL_KEPT_MS, EXPIRY_TIMER, Operation,
-    PARENT_HEADER, RUN_HEADER, Run, RunState, SIGNALS_TIMER, Signal, TERMINATE_TIMER_PREFIX, Value,
-    WAKE_TIMER, WORKFLOW_ANSWERS_TYPE, WORKFLOW_TIMER_TYPE, WorkflowSpec, token,
+    PARENT_HEADER, RUN_HEADER, Restart, Run, RunState, SIGNALS_TIMER, Signal, Starter,
+    TERMINATE_TIMER_PREFIX, WAKE_TIMER, WORKFLOW_ANSWERS_TYPE, WORKFLOW_TIMER_TYPE, Wait,
+    WorkflowSpec, token,
 };
 
 use crate::activation::{Activation, Trigger};
+use crate::answers::Answered;
 use crate::changes::Changes;
 use crate::context::Context;
 use crate::error::{EngineError, Result};
-use crate::runs::Runs;
+use crate::journal::Journal;
+use crate::runs::{Runs, StartEvent};
 use crate::table::json_text;
 
 /// What remains to be done for an event.
@@ -46,8 +50,10 @@ pub async fn route(cx: Context<'_>) -> Result<Routed> {
         WORKFLOW_TIMER_TYPE => runs.route_timer().await?,
         WORKFLOW_ANSWERS_TYPE => runs.route_answers().await?,
         kind => match cx.find_spec(kind) {
-            Some(spec) => runs.route_start(spec).await?,
-            None => runs.route_signal().await?,
+            Some(spec) if !spec.receives(kind) || runs.addressee().is_none() => {
+                runs.route_start(spec).await?
+            }
+            _ => runs.route_signal().await?,
         },
     };
     let Some(Waking { mut run, trigger, is_cancel_pending, must_terminate }) = waking else {
@@ -58,18 +64,16 @@ pub async fn route(cx: Context<'_>) -> Result<Routed> {
         return Ok(Routed::Done(Box::new(runs.changes)));
     }
     cx.spec_of(&run)?;
-    // An earlier attempt may not have seen a pending cancellation, so only a stored one decides an ask's outcome.
-    let was_cancelling = run.cancellation == Some(Cancellation::Requested);
     if is_cancel_pending {
         run.cancellation.get_or_insert(Cancellation::Requested);
     }
-    let activation = Activation { run, trigger, was_cancelling, changes: runs.changes };
+    let activation = Activation { run, trigger, changes: runs.changes };
     Ok(Routed::Activate(Box::new(activation)))
 }
 
 impl Runs<'_> {
     async fn route_start(&mut self, spec: &WorkflowSpec) -> Result<Option<Waking>> {
-        let mut run = self.new_run()?;
+        let mut run = self.new_run(self.start_event()?);
         let run_token = token(&run.id);
         let mut open = self.open_run().await?;
         let same = match open.take_if(|open| open.id == run.id) {
@@ -88,11 +92,19 @@ impl Runs<'_> {
             }
             return Ok(None);
         }
-        if let Some(open) = &open
-            && spec.skips_starts
-        {
-            self.skip(&format!("the start was skipped, because {open} is still open"))?;
-            return Ok(None);
+        if let Some(open) = &open {
+            let is_own = spec.starts_with(&open.workflow);
+            if is_own && spec.receives(&run.workflow) {
+                return self.route_signal().await;
+            }
+            if spec.skips_starts && is_own {
+                self.skip(&format!("the start was skipped, because {open} is still open"))?;
+                return Ok(None);
+            }
+            if spec.skips_starts && self.has_queued(spec).await? {
+                self.skip("the start was skipped, because a run of its workflow is queued")?;
+                return Ok(None);
+            }
         }
         run.tickets.extend(self.take_ticket());
         let Some(open) = open else { return Ok(Some(self.wake(run, Trigger::Nothing))) };
@@ -112,15 +124,14 @@ impl Runs<'_> {
         let is_addressed = signal.run.is_some();
         match run {
             Some(run) if run.finished_ms.is_some() => {
-                self.skip(&format!("the signal arrived too late: {run} has finished"))?;
+                self.drop_late(&signal, &format!("{run} has finished"));
             }
             // This comes first, because the run's workflow may no longer exist.
             Some(run) if self.is_pending(TERMINATE_TIMER_PREFIX, &run) => {
                 if run.state == RunState::Open {
-                    let trigger = Trigger::Signal { signal, is_bufferable: false };
-                    return Ok(Some(self.wake(run, trigger)));
+                    return Ok(Some(self.wake(run, Trigger::of(signal, false))));
                 }
-                self.skip(&format!("the signal arrived too late: {run} is being terminated"))?;
+                self.drop_late(&signal, &format!("{run} is being terminated"));
             }
             Some(run) if self.cx.spec_of(&run)?.receives(&signal.event_type) => {
                 return self.deliver(signal, run).await;
@@ -132,7 +143,10 @@ impl Runs<'_> {
                 )));
             }
             None if !is_addressed && self.has_history().await? => {
-                self.skip("the signal arrived too late: its key's last run has finished")?;
+                self.drop_late(&signal, "its key's last run has finished");
+            }
+            _ if self.is_duplicate(&signal, None).await? => {
+                self.skip("a signal with this ID is already buffered")?;
             }
             _ => {
                 signal.expires_ms = Some(self.cx.now_ms + EARLY_SIGNAL_KEPT_MS);
@@ -143,31 +157,32 @@ impl Runs<'_> {
     }
 
     /// Passes a signal to an open or queued run that receives its type.
-    async fn deliver(&mut self, signal: Signal, run: Run) -> Result<Option<Waking>> {
-        if signal.run.is_none()
-            && has_just_left_queue(&run)
-            && Some(signal.arrived_ms) <= run.dequeued_ms
-        {
-            self.skip(
-                "the signal arrived too late: the run that was open when it was sent has finished",
-            )?;
+    async fn deliver(&mut self, mut signal: Signal, run: Run) -> Result<Option<Waking>> {
+        // An event with steps has already been received, by an attempt that may not have checked this.
+        if !self.cx.has_steps && self.is_duplicate(&signal, Some(&run)).await? {
+            self.skip(&format!("{run} already has a signal with this ID"))?;
             return Ok(None);
         }
+        // It was sent while an earlier run was open.
+        if signal.run.is_none() && signal.start.is_none() && has_just_left_queue(&run) {
+            signal.left_ms = run.dequeued_ms.filter(|&left_ms| signal.arrived_ms <= left_ms);
+        }
         let versions = self.cx.spec_of(&run)?.signal_versions(&signal.event_type);
-        if let Some(wait) = &run.wait
-            && wait.kind == Operation::Receive
-            && wait.types.iter().any(|awaited| versions.contains(awaited))
-        {
+        let is_awaited = run.awaited().any(|wait| {
+            wait.kind == Operation::Receive && wait.types.iter().any(|it| versions.contains(it))
+        });
+        if is_awaited {
             if self.why_unbufferable(&signal, Some(&run)).await?.is_none() {
-                return Ok(Some(self.wake(run, Trigger::Signal { signal, is_bufferable: true })));
+                return Ok(Some(self.wake(run, Trigger::of(signal, true))));
             }
             // The signal is taken now or becomes a dead letter, so nothing else may advance the run in its event. It
             // must not overtake a backlog either, for which the timer is set early.
+            let until_ms = run.awaited().filter_map(|wait| wait.until_ms).min();
             if self
                 .timer_due_ms(WAKE_TIMER)
-                .is_none_or(|due_ms| wait.until_ms.is_some_and(|until_ms| due_ms >= until_ms))
+                .is_none_or(|due_ms| until_ms.is_some_and(|until_ms| due_ms >= until_ms))
             {
-                let waking = self.wake(run, Trigger::Signal { signal, is_bufferable: false });
+                let waking = self.wake(run, Trigger::of(signal, false));
                 let is_cancel_pending = waking.is_cancel_pending && self.cx.has_steps;
                 return Ok(Some(Waking { is_cancel_pending, ..waking }));
             }
@@ -187,7 +202,10 @@ impl Runs<'_> {
                 let open = self.open_run().await?;
                 return Ok(open.map(|run| self.wake(run, Trigger::Timer { due_ms })));
             }
-            _ => return self.route_cancellation(&name).await,
+            _ => match Restart::of_timer(&name) {
+                Some(restart) => self.restart(&restart).await?,
+                None => return self.route_cancellation(&name).await,
+            },
         }
         Ok(None)
     }
@@ -199,7 +217,7 @@ impl Runs<'_> {
                 "this version does not know the timer {timer}"
             )));
         };
-        self.cancel_queued(target).await?;
+        self.cancel_queued(target, forced.is_some()).await?;
         if self.changes.is_partial {
             return Ok(None);
         }
@@ -211,7 +229,7 @@ impl Runs<'_> {
         }
         let mut waking = self.wake(run, Trigger::Nothing);
         waking.is_cancel_pending = true;
-        waking.must_terminate |= forced.is_some() || has_just_left_queue(&waking.run);
+        waking.must_terminate |= forced.is_some() || has_nothing_to_undo(&waking.run);
         Ok(Some(waking))
     }
 
@@ -222,23 +240,40 @@ impl Runs<'_> {
             return Err(stale());
         }
         let run = self.open_run().await?.ok_or_else(stale)?;
-        let awaited = run.wait.as_ref().and_then(|wait| wait.token.as_ref()).ok_or_else(stale)?;
-        let context = json_text(awaited);
+        if run.awaited().chain(&run.losing_asks).all(|wait| wait.token.is_none()) {
+            return Err(stale());
+        }
         let mut waking = self.wake(run, Trigger::Nothing);
         // Termination must work even if the answers are unreadable.
-        if !waking.must_terminate {
-            let first = self.cx.reader.answers(AnswersQuery { ask, late: None, from: 0 }).await?;
-            if first.context != context.as_bytes() {
-                return Err(stale());
-            }
-            waking.trigger = Trigger::Answers { ask, first };
+        if waking.must_terminate {
+            return Ok(Some(waking));
         }
-        Ok(Some(waking))
+        let first = self.cx.reader.answers(AnswersQuery { ask, late: None, from: 0 }).await?;
+        let is_answered = |wait: &Wait| {
+            wait.token.as_ref().is_some_and(|token| first.context == json_text(token).as_bytes())
+        };
+        let run = &mut waking.run;
+        let awaited = run.awaited().find(|wait| is_answered(wait)).cloned();
+        if let Some(wait) = awaited {
+            // An earlier attempt may not have seen a pending cancellation, so only a stored one decides the outcome.
+            let is_cancelling = run.cancellation == Some(Cancellation::Requested);
+            waking.trigger =
+                Trigger::Answers(Box::new(Answered { wait, ask, first, is_cancelling }));
+            return Ok(Some(waking));
+        }
+        let idx = run.losing_asks.iter().position(is_answered).ok_or_else(stale)?;
+        let wait = run.losing_asks.remove(idx);
+        let record =
+            Answered { wait, ask, first, is_cancelling: false }.record(self.cx, run).await?;
+        let mut journal = Journal::read(self.view(), run).await?;
+        journal.append(self.cx.reader, &mut self.changes, run, vec![record]).await?;
+        self.save(run);
+        Ok(None)
     }
 
     /// Adds the cancellations whose own events are still behind this one.
     fn wake(&self, run: Run, trigger: Trigger) -> Waking {
-        let was_cancelled_in_queue = has_just_left_queue(&run) && run.cancellation.is_some();
+        let was_cancelled_in_queue = has_nothing_to_undo(&run) && run.cancellation.is_some();
         Waking {
             is_cancel_pending: self.is_pending(CANCEL_TIMER_PREFIX, &run),
             must_terminate: self.is_pending(TERMINATE_TIMER_PREFIX, &run) || was_cancelled_in_queue,
@@ -253,31 +288,24 @@ impl Runs<'_> {
         targets.any(|target| is_target(run, target))
     }
 
-    fn new_run(&self) -> Result<Run> {
-        let Context { original_service, topic, event, now_ms, .. } = self.cx;
-        Ok(Run {
-            id: event.id().to_owned(),
-            workflow: event.kind().to_owned(),
+    fn start_event(&self) -> Result<StartEvent> {
+        let Context { topic, event, .. } = self.cx;
+        Ok(StartEvent {
             topic: topic.to_owned(),
-            // A restore repeats a start with another time, which must not change its idempotency keys.
-            seed: token(&[original_service, &self.cx.key(), event.id(), event.kind()].join("\n")),
-            state: RunState::Open,
-            input: Value::Json(self.published_json()?),
-            started_ms: now_ms,
-            dequeued_ms: None,
-            finished_ms: None,
-            parent: event.header(PARENT_HEADER).map(str::to_owned),
-            caller: Some(caller_of(event)),
-            tickets: Vec::new(),
-            signal_tickets: Vec::new(),
-            generation: 0,
-            has_journal: false,
-            tail: Vec::new(),
-            wait: None,
-            cancellation: None,
-            result: None,
-            error: None,
+            id: event.id().to_owned(),
+            kind: event.kind().to_owned(),
+            json: self.published_json()?,
+            starter: self.starter(),
         })
+    }
+
+    fn starter(&self) -> Starter {
+        let event = self.cx.event;
+        Starter {
+            origin: format!("{:032x}", u128::from_le_bytes(event_identity(event).0)),
+            caller: caller_of(event),
+            parent: event.header(PARENT_HEADER).map(str::to_owned),
+        }
     }
 
     fn new_signal(&mut self) -> Result<Signal> {
@@ -289,10 +317,21 @@ impl Runs<'_> {
             event_type: event.kind().to_owned(),
             json: self.published_json()?,
             arrived_ms: event.time_ms,
-            run: event.header(RUN_HEADER).filter(|run| !run.is_empty()).map(str::to_owned),
+            run: self.addressee(),
             ticket: self.take_ticket(),
             expires_ms: None,
+            left_ms: None,
+            start: self.may_start().then(|| self.starter()),
         })
+    }
+
+    /// The token of the only run that may receive the handled event.
+    fn addressee(&self) -> Option<String> {
+        self.cx.event.header(RUN_HEADER).filter(|run| !run.is_empty()).map(str::to_owned)
+    }
+
+    fn may_start(&self) -> bool {
+        self.cx.find_spec(self.cx.event.kind()).is_some() && self.addressee().is_none()
     }
 
     /// The payload of a start or a signal. One that no run can take is settled, because pausing its key would also stop
@@ -324,6 +363,10 @@ impl Runs<'_> {
 
 fn is_target(run: &Run, target: &str) -> bool {
     run.parent.as_deref() == Some(target) || token(&run.id) == target
+}
+
+const fn has_nothing_to_undo(run: &Run) -> bool {
+    has_just_left_queue(run) && !run.is_restart
 }
 
 /// Whether a run was queued, and no activation of it has committed yet.

@@ -1,15 +1,17 @@
 //! A key's runs while one event is handled: the open run, the queue, and the callers that wait for them.
 
 mod expiry;
+mod restart;
 mod signals;
 
+use std::collections::BTreeMap;
 use std::mem;
 
 use tidings_types::layout::reply::{Reply, ReplyBody, caller_of};
 use tidings_types::ticket::Ticket;
 use tidings_types::workflow::{
-    Cancellation, Expiry, OPEN_RUN_ENTRY, QUEUED_RUNS_MAX, QueuedRun, Run, RunState, WAKE_TIMER,
-    token,
+    Cancellation, Expiry, OPEN_RUN_ENTRY, QUEUED_RUNS_MAX, QueuedRun, Run, RunState, Signal,
+    Starter, Value, WAKE_TIMER, WorkflowSpec, token,
 };
 
 use crate::changes::{Changes, SLICE_BYTES};
@@ -19,6 +21,8 @@ use crate::journal::Journal;
 use crate::table::{FAILED, OPEN_RUN, OTHER_RUNS, QUEUE, View};
 
 pub(crate) const CANCELLED: &str = "the run was cancelled";
+/// The keys of an ask that one event cancels, so that its ack is not delayed for long.
+pub(crate) const CANCELLED_KEYS_MAX: usize = 128;
 /// The callers that can wait for one run.
 const TICKETS_MAX: usize = 64;
 /// The queued runs that one cancellation ends at once. The others end when their turn comes.
@@ -27,6 +31,15 @@ const CANCELLED_AT_ONCE_MAX: usize = 16;
 pub(crate) struct Runs<'a> {
     pub(crate) cx: Context<'a>,
     pub(crate) changes: Changes,
+}
+
+/// The parts of an event from which a run begins.
+pub(crate) struct StartEvent {
+    pub(crate) topic: String,
+    pub(crate) id: String,
+    pub(crate) kind: String,
+    pub(crate) json: String,
+    pub(crate) starter: Starter,
 }
 
 impl Runs<'_> {
@@ -43,13 +56,63 @@ impl Runs<'_> {
         OTHER_RUNS.get(self.view(), run_token).await
     }
 
+    /// The open run that a start event begins.
+    pub(crate) fn new_run(&self, start: StartEvent) -> Run {
+        let StartEvent { topic, id, kind, json, starter } = start;
+        let Context { original_service, now_ms, .. } = self.cx;
+        Run {
+            // A restore repeats a start with another time, which must not change its idempotency keys.
+            seed: token(&[original_service, &self.cx.key(), &id, &kind].join("\n")),
+            id,
+            workflow: kind,
+            topic,
+            origin: starter.origin,
+            state: RunState::Open,
+            input: Value::Json(json),
+            started_ms: now_ms,
+            dequeued_ms: None,
+            finished_ms: None,
+            parent: starter.parent,
+            caller: Some(starter.caller),
+            tickets: Vec::new(),
+            signal_tickets: Vec::new(),
+            generation: 0,
+            has_journal: false,
+            tail: Vec::new(),
+            wait: None,
+            other_waits: Vec::new(),
+            losing_asks: Vec::new(),
+            loser_due_ms: None,
+            earlier_signals: Vec::new(),
+            step_keys: BTreeMap::new(),
+            is_restart: false,
+            restarted_as: None,
+            has_patch: false,
+            n_unreceived: None,
+            cancellation: None,
+            result: None,
+            error: None,
+        }
+    }
+
+    /// Whether a run of this workflow is queued.
+    pub(crate) async fn has_queued(&self, spec: &WorkflowSpec) -> Result<bool> {
+        let mut queue = QUEUE.cursor();
+        while let Some((_, queued)) = queue.next(self.view()).await? {
+            if queued.workflow.is_some_and(|workflow| spec.starts_with(&workflow)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns about how many bytes the write adds to the ack.
     pub(crate) fn save(&mut self, run: &Run) -> usize {
         let writes = &mut self.changes.entries;
         let n_bytes = if run.state == RunState::Open {
-            OPEN_RUN.insert(writes, OPEN_RUN_ENTRY, run)
+            OPEN_RUN.insert_versioned(writes, OPEN_RUN_ENTRY, run, run.needs_newer_reader())
         } else {
-            OTHER_RUNS.insert(writes, token(&run.id), run)
+            OTHER_RUNS.insert_versioned(writes, token(&run.id), run, run.needs_newer_reader())
         };
         self.cx.event.key().len() + n_bytes
     }
@@ -70,7 +133,11 @@ impl Runs<'_> {
         }
         run.state = RunState::Queued;
         let place = QUEUE.next_name(self.view()).await?;
-        let queued = QueuedRun { run: token(&run.id), parent: run.parent.clone() };
+        let queued = QueuedRun {
+            run: token(&run.id),
+            parent: run.parent.clone(),
+            workflow: Some(run.workflow.clone()),
+        };
         QUEUE.insert(&mut self.changes.entries, place, &queued);
         self.save_unstarted(&mut run).await
     }
@@ -96,27 +163,42 @@ impl Runs<'_> {
         self.save(&run);
     }
 
-    /// Ends the open run, whose outcome is already set, and opens the next one.
-    pub(crate) async fn finish_open(&mut self, run: &mut Run) -> Result {
-        self.drop_signals(run, true).await?;
-        self.archive(run).await?;
-        let Some((place, queued)) = QUEUE.cursor().next(self.view()).await? else {
-            OPEN_RUN.remove(&mut self.changes.entries, OPEN_RUN_ENTRY);
-            self.set_timer(WAKE_TIMER, None);
-            return Ok(());
-        };
-        let mut next = self.queued_run(&queued).await?;
-        QUEUE.remove(&mut self.changes.entries, place);
-        OTHER_RUNS.remove(&mut self.changes.entries, queued.run);
-        next.state = RunState::Open;
-        next.dequeued_ms = Some(self.cx.now_ms);
-        self.save(&next);
-        self.set_timer(WAKE_TIMER, next.dequeued_ms);
-        Ok(())
+    /// Ends the open run, whose outcome is already set, and opens the next one. `signal` is the handled event, if the run
+    /// has not received it.
+    pub(crate) async fn finish_open(&mut self, mut run: Run, signal: Option<Signal>) -> Result {
+        let first = QUEUE.cursor().next(self.view()).await?;
+        let mut queued = None;
+        if let Some((place, first)) = first {
+            queued = Some((place, self.queued_run(&first).await?));
+        }
+        let started =
+            self.pass_signals_on(&mut run, queued.as_ref().map(|(_, next)| next), signal).await?;
+        self.archive(&mut run).await?;
+        match (started, queued) {
+            (Some(next), _) => self.open(next).await,
+            (None, Some((place, next))) => {
+                QUEUE.remove(&mut self.changes.entries, place);
+                OTHER_RUNS.remove(&mut self.changes.entries, token(&next.id));
+                self.open(next).await
+            }
+            (None, None) => {
+                OPEN_RUN.remove(&mut self.changes.entries, OPEN_RUN_ENTRY);
+                self.set_timer(WAKE_TIMER, None);
+                Ok(())
+            }
+        }
+    }
+
+    /// Makes a run the open one. A timer then calls its function.
+    async fn open(&mut self, mut run: Run) -> Result {
+        run.state = RunState::Open;
+        run.dequeued_ms = Some(self.cx.now_ms);
+        self.set_timer(WAKE_TIMER, run.dequeued_ms);
+        self.save_unstarted(&mut run).await
     }
 
     /// Cancels the queued runs that have this token or this parent. It may need several checkpoints.
-    pub(crate) async fn cancel_queued(&mut self, target: &str) -> Result {
+    pub(crate) async fn cancel_queued(&mut self, target: &str, is_forced: bool) -> Result {
         let mut ending = Vec::new();
         let mut n_bytes = 0;
         let mut queue = QUEUE.cursor();
@@ -127,7 +209,7 @@ impl Runs<'_> {
                 continue;
             }
             let mut run = self.queued_run(&queued).await?;
-            if ending.len() < CANCELLED_AT_ONCE_MAX {
+            if ending.len() < CANCELLED_AT_ONCE_MAX && (is_forced || !run.is_restart) {
                 ending.push((place, run));
             } else if run.cancellation.is_none() {
                 run.cancellation = Some(Cancellation::Requested);
@@ -142,7 +224,7 @@ impl Runs<'_> {
             QUEUE.remove(&mut self.changes.entries, place);
             run.state = RunState::Cancelled;
             run.error = Some(CANCELLED.to_owned());
-            self.drop_signals(&run, false).await?;
+            self.drop_addressed(&mut run).await?;
             self.archive(&mut run).await?;
         }
         Ok(())
@@ -163,7 +245,7 @@ impl Runs<'_> {
             self.fail(&ticket, "the run finished without replying to this signal");
         }
         run.finished_ms = Some(self.cx.now_ms);
-        run.wait = None;
+        run.earlier_signals.clear();
         self.save(run);
         let retention = self.retention_of(run);
         let mut kept_ms = retention.keep_for_ms;

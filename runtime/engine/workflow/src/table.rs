@@ -12,7 +12,7 @@ use tidings_types::workflow::{
     Record, Run, SIGNALS_MAP, Signal, padded,
 };
 
-use crate::context::{EntryPage, Reader};
+use crate::context::{EntryPage, PageReader, Reader};
 use crate::error::{Result, unreadable};
 
 pub(crate) const OPEN_RUN: Table<Run> = Table::new(OPEN_RUN_MAP);
@@ -23,9 +23,10 @@ pub(crate) const SIGNALS: Table<Signal> = Table::new(SIGNALS_MAP);
 pub(crate) const EXPIRIES: Table<Expiry> = Table::new(EXPIRY_MAP);
 pub(crate) const PAGES: Table<Vec<Record>> = Table::new(JOURNAL_MAP);
 pub(crate) const CHUNKS: Table<String> = Table::new(JOURNAL_MAP);
+pub(crate) const COUNTS: Table<u64> = Table::new(JOURNAL_MAP);
 
-/// The newest version of entries that this engine reads, and the one that it writes.
-const ENTRY_VERSION: u32 = 1;
+/// The newest version of entries that this engine reads.
+const ENTRY_VERSION: u32 = 2;
 /// The most entries that a [`Cursor`] reads at once.
 const CURSOR_ENTRIES: usize = 128;
 
@@ -73,14 +74,14 @@ impl<T> Table<T> {
         Cursor { table: self, page: Vec::new().into_iter(), rest }
     }
 
-    fn written<'a>(&self, view: View<'a>, name: &str) -> Option<&'a Option<MapEntry>> {
-        view.writes.maps.get(self.map)?.entries.get(name)
+    fn written<'a>(&self, writes: &'a EntryWrites, name: &str) -> Option<&'a Option<MapEntry>> {
+        writes.maps.get(self.map)?.entries.get(name)
     }
 }
 
 impl<T: Serialize + DeserializeOwned> Table<T> {
     pub(crate) async fn get(&self, view: View<'_>, name: &str) -> Result<Option<T>> {
-        let entry = match self.written(view, name) {
+        let entry = match self.written(view.writes, name) {
             Some(written) => written.clone(),
             None => view.reader.get(self.map, name).await?,
         };
@@ -94,8 +95,20 @@ impl<T: Serialize + DeserializeOwned> Table<T> {
         name: impl Into<String>,
         value: &T,
     ) -> usize {
+        self.insert_versioned(writes, name, value, false)
+    }
+
+    /// An entry that `needs_newer_reader` makes the libraries of format 1 leave its key to a newer one.
+    pub(crate) fn insert_versioned(
+        &self,
+        writes: &mut EntryWrites,
+        name: impl Into<String>,
+        value: &T,
+        needs_newer_reader: bool,
+    ) -> usize {
         let name = name.into();
-        let entry = MapEntry { version: ENTRY_VERSION, json: json_text(value).into() };
+        let version = if needs_newer_reader { ENTRY_VERSION } else { 1 };
+        let entry = MapEntry { version, json: json_text(value).into() };
         let n_bytes = name.len() + entry.json.len();
         writes.set(self.map, name, Some(entry));
         n_bytes
@@ -110,10 +123,12 @@ impl<T: Serialize + DeserializeOwned> Table<T> {
         decode(&name, &entry).map(|value| Some((name, value)))
     }
 
-    /// The name that appends to a table whose names are numbers. An event may append only once.
+    /// The name that appends to a table whose names are numbers.
     pub(crate) async fn next_name(&self, view: View<'_>) -> Result<String> {
-        let Some((name, _)) = self.last_stored(view).await? else { return Ok(padded(0)) };
-        let last: u64 = name.parse().map_err(|error| unreadable(&name, error))?;
+        let stored = self.last_stored(view).await?.map(|(name, _)| name);
+        let written = view.writes.maps.get(self.map).and_then(|map| map.entries.keys().next_back());
+        let Some(name) = stored.as_ref().max(written) else { return Ok(padded(0)) };
+        let last: u64 = name.parse().map_err(|error| unreadable(name, error))?;
         Ok(padded(last + 1))
     }
 }
@@ -129,17 +144,25 @@ impl<T: DeserializeOwned> Cursor<T> {
         &mut self,
         view: View<'_>,
     ) -> Result<Option<(String, MapEntry)>> {
+        self.next_under(view.reader, view.writes).await
+    }
+
+    /// Like [`next_entry`](Self::next_entry), for a caller that can only read pages.
+    pub(crate) async fn next_under(
+        &mut self,
+        reader: &dyn PageReader,
+        writes: &EntryWrites,
+    ) -> Result<Option<(String, MapEntry)>> {
         loop {
             for (name, stored) in &mut self.page {
-                match self.table.written(view, &name) {
+                match self.table.written(writes, &name) {
                     None => return Ok(Some((name, stored))),
                     Some(Some(written)) => return Ok(Some((name, written.clone()))),
                     Some(None) => {}
                 }
             }
             let Some(rest) = self.rest.take() else { return Ok(None) };
-            let EntryPage { entries, has_more } =
-                view.reader.page(self.table.map, rest.clone()).await?;
+            let EntryPage { entries, has_more } = reader.page(self.table.map, rest.clone()).await?;
             if let Some((last, _)) = entries.last()
                 && (has_more || entries.len() == CURSOR_ENTRIES)
             {

@@ -396,6 +396,9 @@ pub enum StateError {
     /// The group, the event or the key does not exist, or a read or command failed.
     #[error(transparent)]
     Find(#[from] FindError),
+    /// A workflow run cannot be restarted in this way.
+    #[error("run {id:?} was not restarted: {reason}")]
+    NotRestarted { id: String, reason: String },
 }
 
 impl StateError {
@@ -405,7 +408,8 @@ impl StateError {
             Self::NotStateful { .. }
             | Self::BadKey { .. }
             | Self::TooLarge { .. }
-            | Self::BadJson { .. } => RetryClass::Never,
+            | Self::BadJson { .. }
+            | Self::NotRestarted { .. } => RetryClass::Never,
             Self::NotSettled { .. } => RetryClass::SameRequest,
             Self::Find(find) => find.retry(),
         }

@@ -8,7 +8,7 @@ use tidings_actors::error::{CallError, CommandError};
 use tidings_api::{
     BacklogInfo, HandlerMsInfo, KeyedStateInfo, LargeStateInfo, PatternScopeInfo, PausedBy,
     RemovedServiceInfo, RemovedSubscriptionInfo, RunCounts, ServiceInfo, ServiceState,
-    SubscriptionInfo, UnreadableStateInfo, time_text,
+    SubscriptionInfo, UnreadableStateInfo, UnreceivedSignalsInfo, time_text,
 };
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::reports::Scope;
@@ -258,6 +258,7 @@ impl Groups<'_> {
         view: &ClusterView,
     ) -> Result<Vec<ServiceInfo>, CallError> {
         let ids: Vec<_> = groups.iter().map(|group| group.id).collect();
+        let now_ms = self.node.wall_ms();
         let details = self
             .node
             .read_state(move |state| {
@@ -267,13 +268,14 @@ impl Groups<'_> {
                         pattern_scope(state, id),
                         state.asks().request_totals(id),
                         state.groups().has_workflows(id),
+                        state.unreceived_signals(id, now_ms),
                     )
                 };
                 ids.iter().map(details).collect::<Vec<_>>()
             })
             .await?;
         let mut infos = Vec::with_capacity(groups.len());
-        for (group, (last_error, pattern_scope, requests, has_workflows)) in
+        for (group, (last_error, pattern_scope, requests, has_workflows, unreceived)) in
             groups.iter().zip(details)
         {
             let oldest = self.oldest(group).await.unwrap_or_default();
@@ -285,6 +287,14 @@ impl Groups<'_> {
                 oldest_unsettled_ms: millis(oldest),
                 oldest_waiting_ms: self.oldest_waiting_ms(group, view).await,
                 runs: group.state.filter(|_| has_workflows).map(|it| run_counts(it.runs)),
+                unreceived_signals: unreceived.map(|it| UnreceivedSignalsInfo {
+                    signals: it.n_signals,
+                    last_event: format!(
+                        "{}@{}",
+                        self.reader.topic_text(it.last_event.topic),
+                        it.last_event.offset.get()
+                    ),
+                }),
                 open_tickets: requests.n_open_tickets,
                 keyed_state: self.keyed_state_info(group, requests, view).await,
                 ..info

@@ -92,6 +92,7 @@ pub(crate) fn problems(
     });
     problems.extend(dead_letters(groups));
     problems.extend(groups.iter().filter_map(runs::failed_runs));
+    problems.extend(groups.iter().filter_map(runs::unreceived_signals));
     for mut problem in bridges.iter().filter(|it| it.state == BridgeState::Failing).map(of_bridge) {
         let is_symptom = |known: &mut ProblemInfo| {
             known.base_service == problem.base_service

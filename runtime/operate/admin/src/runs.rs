@@ -1,9 +1,10 @@
-//! Workflow runs: list them, show one with its timeline, and resume it.
+//! Workflow runs: list them, show one with its timeline, and resume or restart it.
 //!
 //! Among cells, a key's owner answers for its runs, and a list covers one cell.
 
 pub(crate) mod deadlocks;
 pub(crate) mod list;
+mod restart;
 mod timeline;
 
 use std::sync::Arc;
@@ -46,11 +47,13 @@ use crate::steps;
 
 /// The key's oldest events in each topic that decide one run's status.
 const KEY_EVENTS_MAX: usize = 256;
+/// The finished runs among which a key's latest is sought.
+const EXPIRIES_MAX: usize = 1_000;
 
 const LOST_TIMER: &str =
     "the timer event that wakes it was discarded, so the timer cannot fire again; cancel the run";
 
-/// Reads and resumes workflow runs.
+/// Reads, resumes and restarts workflow runs.
 #[derive(Clone, Copy)]
 pub struct Runs<'a> {
     admin: &'a Admin,
@@ -162,8 +165,8 @@ impl Runs<'_> {
         if let Some(event) = activation {
             let payload = self.add_activation(group, &event, &mut detail).await?;
             match event.role {
-                Role::Start => detail.input = payload,
-                Role::Other { .. } => signal = payload,
+                Role::Start if event.id == detail.run.id => detail.input = payload,
+                Role::Start | Role::Other { .. } => signal = payload,
                 Role::Timer(_) | Role::Answers => {}
             }
         }
@@ -385,16 +388,28 @@ fn default_id(store: KeyStore<'_>, events: &[Unhandled]) -> Result<Option<String
     let start = events.iter().find(|event| event.role == Role::Start);
     let mut finished = None;
     if start.is_none_or(|start| start.stage == Stage::Dead) {
-        let range = keys_of_map(store.key, EXPIRY_MAP);
-        let last =
-            store.store.scan_with_row(store.group, store.key, &range, Direction::Backward, 1, 1);
-        if let Some((name, _)) = last.map_err(unreadable)?.value.entries.rows.pop()
-            && let Some(run_token) = String::from_utf8_lossy(&name).rsplit('/').nth(1)
-        {
-            finished = store.run(run_token)?;
-        }
+        finished = last_finished(store)?;
     }
     Ok(finished.map(|run| run.id).or_else(|| start.map(|start| start.id.clone())))
+}
+
+/// Runs are kept for different times, so the one that finished last need not expire last.
+fn last_finished(key: KeyStore<'_>) -> Result<Option<Run>, ReadError> {
+    let KeyStore { store, group, .. } = key;
+    let range = keys_of_map(key.key, EXPIRY_MAP);
+    let read =
+        store.scan_with_row(group, key.key, &range, Direction::Backward, EXPIRIES_MAX, usize::MAX);
+    let times = |run: &Run| (run.finished_ms, run.started_ms);
+    let mut last: Option<Run> = None;
+    for (name, _) in read.map_err(unreadable)?.value.entries.rows {
+        if let Some(run_token) = String::from_utf8_lossy(&name).rsplit('/').nth(1)
+            && let Some(run) = key.run(run_token)?
+            && last.as_ref().is_none_or(|last| times(last) < times(&run))
+        {
+            last = Some(run);
+        }
+    }
+    Ok(last)
 }
 
 fn workflow_info(DeclaredWorkflow { start, receives }: &DeclaredWorkflow) -> WorkflowInfo {

@@ -35,9 +35,9 @@ use crate::problem::Problem;
 
 /// The fields of queries and bodies that are recorded. A new field stays out until it is known to have no data.
 const RECORDED: &str = "age all all_cells bytes cancel_expiry cell compact consume cron dead_letter_bytes delete_state \
-    discard_unhandled dry_run emit_again events expires_in_ms force services keep_newest keep_old_ms \
-    keep_state limit name nodes offset offsets overrun own owner partition partitions publish publish_rate role since \
-    state_bytes successor this_cell to topic topics type until where zone";
+    discard_unhandled dry_run emit_again events expires_in_ms force from_end from_start services keep_newest \
+    keep_old_ms keep_state limit name nodes offset offsets overrun own owner partition partitions publish publish_rate \
+    role since state_bytes successor this_cell to topic topics type until where zone";
 /// The bytes of all arguments in one record.
 const ARGUMENTS_BYTES_MAX: usize = 8 << 10;
 /// The deepest nesting of a recorded argument. Parsers refuse deeply nested JSON, so readers would skip the record.
@@ -199,6 +199,7 @@ fn is_dry_run(route: Route, arguments: &Arguments) -> bool {
         Route::Seek
         | Route::ForgetType
         | Route::ResetState
+        | Route::RestartRun
         | Route::Redrive
         | Route::Discard
         | Route::Erase

@@ -1,7 +1,9 @@
 //! Encodes the emitted events, the asks and the replies of a consumer's ack, as a Rust handler would.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::repeat_n;
 use std::time::Duration;
+use std::vec;
 
 use bytes::Bytes;
 use serde_json::value::{RawValue, to_raw_value};
@@ -33,10 +35,11 @@ use tidings_types::name::{GroupName, INTERNAL_PREFIX, TopicName};
 use tidings_types::offset::TopicOffset;
 use tidings_types::ticket::Ticket;
 use tidings_types::workflow::{PARENT_HEADER, WORKFLOW_ASK_TYPE};
-use tidings_workflow::Changes;
+use tidings_workflow::{Changes, SentAsk};
 use tokio::task::coop::consume_budget;
 
 use crate::caller::{Action, Caller};
+use crate::consumer::wrong;
 use crate::event_check::{check_events, warnings};
 use crate::event_request::{json_problem, read_one};
 use crate::payload::value_or_null;
@@ -61,6 +64,13 @@ pub(crate) enum Effects {
     Replaced(Box<Outcome>),
 }
 
+/// A workflow's `once`, and its share of an ack's emitted events and asks.
+pub(crate) struct OnceEffects {
+    pub(crate) name: String,
+    pub(crate) n_emitted: usize,
+    pub(crate) n_asks: usize,
+}
+
 /// The addressee of a request, and the token of the workflow ask that sends it.
 #[derive(Clone, Copy)]
 struct Asked<'a> {
@@ -79,13 +89,36 @@ pub(crate) struct Emitted {
     allowed_topics: BTreeSet<TopicName>,
     /// The source of the ids of emitted events, which the first event or ask sets.
     ids: Option<DerivedIds>,
+    /// For a workflow: its run's ID prefix, and the operation to which `ids` belong.
+    id_prefix: String,
+    operation: Option<String>,
     pub(crate) warnings: BTreeSet<String>,
 }
 
 impl Emitted {
     /// Checks and encodes the parts of an ack. It changes nothing in the cluster.
     pub(crate) async fn of(ack: &ReportedOutcome, call: HandlerCall<'_>) -> Result<Self, Problem> {
-        let mut emitted = Self::default();
+        Self::of_turn(ack, String::new(), &[], call).await
+    }
+
+    /// Like [`of`](Self::of), for a run with this ID prefix. The IDs derive from the `onces`, if there are any.
+    pub(crate) async fn of_turn(
+        ack: &ReportedOutcome,
+        id_prefix: String,
+        onces: &[OnceEffects],
+        call: HandlerCall<'_>,
+    ) -> Result<Self, Problem> {
+        let mut emitted = Self { id_prefix, ..Self::default() };
+        let total = |count: fn(&OnceEffects) -> usize| onces.iter().map(count).sum::<usize>();
+        if !onces.is_empty()
+            && (total(|it| it.n_emitted), total(|it| it.n_asks)) != (ack.emit.len(), ack.asks.len())
+        {
+            return Err(wrong(
+                "the records' n_emitted and n_asks must add up to the ack's emit and asks",
+            ));
+        }
+        let mut emitters = names_of(onces, |once| once.n_emitted);
+        let mut askers = names_of(onces, |once| once.n_asks);
         if let Some(json) = value_or_null("reply", ack.reply.as_deref(), ack.reply_is_null)? {
             let body = ReplyBody::Json(json.get().into());
             emitted.reply(body, call).map_err(|it| call.blame(it, "the reply"))?;
@@ -117,11 +150,13 @@ impl Emitted {
                 && place(ask) <= n_emitted
             {
                 asks.next();
+                emitted.enter(askers.next());
                 let asked = emitted.ask(ask, None, call).await;
                 asked.map_err(|it| call.blame(it, &format!("ask {number}")))?;
             }
             if let Some(json) = ack.emit.get(n_emitted) {
                 consume_budget().await;
+                emitted.enter(emitters.next());
                 let pushed = emitted.emit(json, call).await;
                 pushed.map_err(|it| call.blame(it, &format!("emit {}", n_emitted + 1)))?;
             }
@@ -133,14 +168,16 @@ impl Emitted {
         Ok(emitted)
     }
 
-    /// Adds the workflow engine's replies and dead letters, and the requests of its new ask.
+    /// Adds the workflow engine's replies and dead letters, and the requests of its new asks.
     pub(crate) async fn add_changes(
         &mut self,
         changes: &Changes,
-        ask: Option<AskRequest>,
+        mut asks: BTreeMap<String, AskRequest>,
         call: HandlerCall<'_>,
     ) -> Result<(), Problem> {
-        if let (Some(token), Some(ask)) = (&changes.ask_token, ask) {
+        for SentAsk { name, token } in &changes.asks {
+            let ask = asks.remove(name).ok_or_else(|| wrong("a new ask needs its requests"))?;
+            self.enter(Some(name));
             let context = to_raw_value(token).expect("a string is JSON");
             let kind = WORKFLOW_ASK_TYPE.to_owned();
             let ask = AskRequest { kind: Some(kind), context: Some(context), ..ask };
@@ -156,6 +193,14 @@ impl Emitted {
             self.replies.push_dead_letter(*topic, &expired.event(event.key()), &expired.error)?;
         }
         Ok(())
+    }
+
+    /// Lets the following IDs derive from this operation of a run.
+    fn enter(&mut self, operation: Option<&String>) {
+        if let Some(name) = operation.filter(|&name| self.operation.as_ref() != Some(name)) {
+            self.ids = Some(DerivedIds::of_operation(&self.id_prefix, name));
+            self.operation = Some(name.clone());
+        }
     }
 
     /// Sets the reply to the handled event, if it is wanted.
@@ -332,8 +377,12 @@ impl Emitted {
         let now_ms = publisher.wall_ms();
         let mut id = [0; ID_BYTES];
         let delay_ms = request.appended_ms(now_ms)? - now_ms;
-        let ids = self.ids.get_or_insert_with(|| call.derived_ids());
-        let id = ids.make(topic.as_str(), request.kind(), &mut id);
+        let id = if asked.is_some_and(|asked| asked.parent.is_some()) {
+            self.asks.next_request_id(&mut id)
+        } else {
+            let ids = self.ids.get_or_insert_with(|| call.derived_ids());
+            ids.make(topic.as_str(), request.kind(), &mut id)
+        };
         let mut event = request.as_new(id, now_ms);
         event.check()?;
         let checked = match publisher.known_topic(&topic) {
@@ -472,6 +521,11 @@ impl<'a> HandlerCall<'a> {
     fn blame(self, problem: Problem, part: &str) -> Problem {
         problem.at_part(&format!("{part} of {}@{}", self.cause.topic, self.cause.delivery.offset))
     }
+}
+
+/// Each name, as often as `count` says.
+fn names_of(onces: &[OnceEffects], count: fn(&OnceEffects) -> usize) -> vec::IntoIter<&String> {
+    Vec::from_iter(onces.iter().flat_map(|once| repeat_n(&once.name, count(once)))).into_iter()
 }
 
 fn read_asked(request: &RawValue) -> Result<AskedEvent, Problem> {

@@ -86,6 +86,14 @@ pub const LEASE_ACTIVATIONS_BYTES_MAX: usize = 2 * MIB;
 pub const ACTIVATION_FIRST_PAGE_BYTES: usize = 128 * KIB;
 /// The same for its further pages.
 pub const ACTIVATION_PAGE_BYTES: usize = MIB;
+/// The workflow events that a lease routes at the same time.
+pub const LEASE_ROUTED_AT_ONCE: usize = 32;
+/// How long a lease waits to open an activation's steps. After that, the client opens them itself.
+pub const LEASE_OPENING_TIMEOUT: Duration = Duration::from_millis(100);
+/// The largest entry of an open run that a node keeps from an event's lease until its report.
+pub const KEPT_RUN_BYTES_MAX: usize = 8 * KIB;
+/// How long a report waits for the commit of an ack with an unrecorded step, before it suspects its own node.
+pub const LAST_STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a lease goes on to route further workflow events. The others are released.
 pub const LEASE_ROUTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a request for a lease waits at another node. That node cannot see whether the client is still connected.

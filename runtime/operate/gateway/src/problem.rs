@@ -237,7 +237,9 @@ impl From<&SeekError> for Problem {
 impl From<&StateError> for Problem {
     fn from(error: &StateError) -> Self {
         let code = match error {
-            StateError::NotStateful { .. } => error_codes::COMMAND_REFUSED,
+            StateError::NotStateful { .. } | StateError::NotRestarted { .. } => {
+                error_codes::COMMAND_REFUSED
+            }
             StateError::BadKey { .. } => error_codes::BAD_QUERY,
             StateError::TooLarge { .. } | StateError::BadJson { .. } => error_codes::BAD_STATE,
             StateError::NotSettled { .. } => error_codes::TOO_EARLY,

@@ -54,6 +54,7 @@ no_data! {
     RemovedTopicInfo,
     ResetInfo,
     RestartInfo,
+    RestartedRunInfo,
     ResumedRunInfo,
     RetirementInfo,
     RetryInfo,

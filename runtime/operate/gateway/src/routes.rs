@@ -102,6 +102,7 @@ handlers! {
     ShowRun: Leader, runs::show;
     WaitForRun: UpToDateNode, runs::result;
     ResumeRun: UpToDateNode, runs::resume;
+    RestartRun: UpToDateNode, runs::restart;
     AddDeadLetter: UpToDateNode, services::dead_letter;
     ListDeadLetters: UpToDateNode, dead_letters::list;
     ListServiceDeadLetters: UpToDateNode, dead_letters::list_of;

@@ -17,6 +17,7 @@ export const toneOf = (problem) =>
 export function linkOf({ kind, base_service: service }) {
   if (kind === 'dead_letters') return '#/dead';
   if (kind === 'failed_runs') return `#/runs/${service}/failed`;
+  if (kind === 'diverged_runs') return `#/runs/${service}/paused`;
   return services().some(({ name }) => name === service) ? `#/services/${service}` : '#/cluster';
 }
 

@@ -103,7 +103,7 @@ function situationView(service, run) {
  * @param {string} service
  * @param {Api.RunDetail} detail
  */
-function factsView(service, { run, input, result }) {
+function factsView(service, { run, input, result, restarted_as: newId }) {
   const pair = (name, value) => [h('dt', name), h('dd', value)];
   const link = (href, text) => h('a.code.as-sent', { href }, h('u', printable(text)));
   const time = (ms) => `${dateTime(ms)}, ${ago(ms)}`;
@@ -118,10 +118,15 @@ function factsView(service, { run, input, result }) {
       pair('Run ID', link(eventLink(run), run.id)),
       pair('Started', time(run.started_ms)),
       run.finished_ms ? pair('Finished', time(run.finished_ms)) : null,
+      newId
+        ? pair('Restarted as', link(runLink(service, { key: run.key, id: newId }), newId))
+        : null,
     ),
     json('Result', result),
     json('Input', input),
-    runCommand('show', service, run),
+    run.status === 'failed' && !run.event && !newId
+      ? runCommand('restart', service, run, ' --from-start --dry-run')
+      : runCommand('show', service, run),
   );
 }
 

@@ -170,10 +170,10 @@ export function activityOf(run) {
   const { status, wait, event, behind } = run;
   if (isFinished(status)) return `Ended after ${runTime(run.since_ms - run.started_ms)}`;
   const step = event?.step && `“${printable(event.step)}”`;
-  if (status === 'paused') return step ? `Paused at step ${step}` : 'Waiting for an operator';
+  if (status === 'paused') return step ? `Paused at step ${step}` : 'Waiting for an operator or a deploy';
   if (status === 'retrying') return step ? `Retrying step ${step}` : 'Waiting for a retry';
   if (behind) return `Queued behind run ${behind}`;
-  if (wait) return waitText(wait);
+  if (wait) return [wait, ...(run.other_waits ?? [])].map(waitText).join('; ');
   if (event?.waits_for) return `Waiting for ${event.waits_for.text}`;
   if (step) return `Running step ${step}`;
   return event?.instance ? `Running on ${event.instance}` : 'Waiting for a worker';
@@ -190,12 +190,13 @@ function waitText({ name, kind, types = [], service }) {
  * When a run continues by itself, or null if that is unknown.
  * @param {Api.Run} run
  */
-export function deadlineOf({ status, wait, event }) {
+export function deadlineOf({ status, wait, other_waits: others = [], event }) {
   if (status === 'paused') return null;
   if (status === 'retrying') return event?.retry_at_ms ? `Retries ${due(event.retry_at_ms)}` : null;
   if (!wait) return null;
-  if (!wait.until_ms) return 'No timeout';
-  return `${wait.kind === 'sleep' ? 'Wakes' : 'Times out'} ${due(wait.until_ms)}`;
+  const [first] = [wait, ...others].filter((it) => it.until_ms).sort((a, b) => (a.until_ms ?? 0) - (b.until_ms ?? 0));
+  if (!first?.until_ms) return 'No timeout';
+  return `${first.kind === 'sleep' ? 'Wakes' : 'Times out'} ${due(first.until_ms)}`;
 }
 
 /** @param {Api.Run} run */

@@ -388,6 +388,7 @@ const STATES = {
   no_handler: 'missing a handler',
   undecodable: 'cannot decode',
   unreadable_state: 'cannot read state',
+  diverged_runs: 'paused runs',
   large_state: 'large state',
   asks_full: 'too many asks',
   requests_full: 'too many requests',

@@ -9,16 +9,15 @@ use std::future::{pending, poll_fn};
 use std::iter::successors;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Poll, Waker};
+use std::task::Waker;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tidings_actors::cluster::BoxFuture;
 use tokio::sync::Notify;
-use tokio::task::yield_now;
 use tokio::time::timeout;
 
-use crate::failure::{Failure, FailureAction, Handled};
+use crate::driver::{Driver, Turn};
+use crate::failure::{Failure, FailureAction};
 
 /// How often a waiting step checks that the handler still polls its siblings.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,15 +27,14 @@ tokio::task_local! {
     static CURRENT: Arc<CurrentStep>;
 }
 
-/// Tells a worker to drop its handler's future, and to end the attempt with this failure.
-pub(crate) type StopSignal = Mutex<Option<Failure>>;
-
 /// The steps that have started and not yet returned to the handler.
 pub(crate) struct ActiveSteps {
     /// The lock is never held across an await.
     state: Mutex<State>,
     changed: Notify,
-    stop: Arc<StopSignal>,
+    pub(crate) driver: Arc<Driver>,
+    /// The attempt's number at the driver.
+    attempt: u64,
 }
 
 #[derive(Default)]
@@ -58,6 +56,8 @@ struct Activity {
     waker: Option<Waker>,
     /// Whether the handler has stopped polling it, as happens to a buffered stream during a loop's body.
     is_parked: bool,
+    /// Whether it replays an abandoned call, and so never finishes.
+    is_abandoned: bool,
 }
 
 /// Lists a step as active until it is dropped.
@@ -80,26 +80,9 @@ pub(crate) fn forbid_in_step(what: &'static str) {
     }
 }
 
-/// Runs a handler until it returns, or until it is suspended. A suspended step or wait never returns.
-#[inline]
-pub(crate) fn until_stopped<T>(
-    mut handler: BoxFuture<'_, Handled<T>>,
-    stop: &StopSignal,
-) -> impl Future<Output = Handled<T>> {
-    poll_fn(move |task| {
-        let polled = handler.as_mut().poll(task);
-        if polled.is_pending()
-            && let Some(reason) = stop.lock().take()
-        {
-            return Poll::Ready(Err(reason));
-        }
-        polled
-    })
-}
-
 impl ActiveSteps {
-    pub(crate) fn new(stop: Arc<StopSignal>) -> Self {
-        Self { state: Mutex::default(), changed: Notify::new(), stop }
+    pub(crate) fn new(driver: Arc<Driver>) -> Self {
+        Self { state: Mutex::default(), changed: Notify::new(), attempt: driver.begin(), driver }
     }
 
     /// Starts a step, inside the step that is being polled if there is one.
@@ -110,10 +93,22 @@ impl ActiveSteps {
         let mut state = self.state.lock();
         let id = state.next_id;
         state.next_id += 1;
-        let activity =
-            Activity { id, parent, depth, is_waiting: false, waker: None, is_parked: false };
+        let activity = Activity {
+            id,
+            parent,
+            depth,
+            is_waiting: false,
+            waker: None,
+            is_parked: false,
+            is_abandoned: false,
+        };
         state.steps.push(activity);
         ActiveStep { steps: self, id, depth }
+    }
+
+    /// Whether exactly one step is active.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.state.lock().steps.len() == 1
     }
 
     /// Suspends the attempt. Of several reasons, the most urgent one counts.
@@ -131,15 +126,14 @@ impl ActiveSteps {
 
     /// Lets the worker end the suspended attempt.
     pub(crate) async fn stop_handler(&self) -> Infallible {
-        *self.stop.lock() = Some(self.suspension().expect("only a suspended attempt is stopped"));
+        self.driver.stop(self.suspension().expect("only a suspended attempt is stopped"));
         pending().await
     }
 }
 
-/// A handler that returns by itself leaves its signal unread, which must not stop the next one.
 impl Drop for ActiveSteps {
     fn drop(&mut self) {
-        *self.stop.lock() = None;
+        self.driver.end(self.attempt);
     }
 }
 
@@ -167,7 +161,7 @@ impl State {
     /// Whether a waiting step may continue. Deeper ones go first, since their parents are not finished. Others go in
     /// the order in which they started, so that a replay sees the same failure first.
     fn is_quiet_for(&self, waiter: &ActiveStep<'_>) -> bool {
-        for step in self.steps.iter().filter(|step| !step.is_parked) {
+        for step in self.steps.iter().filter(|step| !step.is_parked && !step.is_abandoned) {
             let is_in_the_way = if step.is_waiting {
                 step.depth > waiter.depth || (step.depth == waiter.depth && step.id < waiter.id)
             } else {
@@ -222,14 +216,30 @@ impl ActiveStep<'_> {
         forbidden_use.map_or(Ok(output), Err)
     }
 
+    pub(crate) async fn turn(&self, turn: Turn) {
+        self.steps.driver.turn(turn, self.id).await;
+    }
+
+    /// The IDs of the other outermost steps that may still get an outcome.
+    pub(crate) fn siblings(&self) -> Vec<u64> {
+        let state = self.steps.state.lock();
+        let others = state.steps.iter().filter(|it| it.id != self.id && !it.is_abandoned);
+        others.filter(|it| it.depth == 0).map(|it| it.id).collect()
+    }
+
+    /// Keeps other steps from waiting for this one.
+    pub(crate) fn set_abandoned(&self) {
+        self.steps.state.lock().step(self.id).is_abandoned = true;
+        self.steps.changed.notify_waiters();
+    }
+
     /// Waits until no other step is busy.
     pub(crate) async fn wait_for_siblings(&self) {
         let ActiveSteps { state, changed, .. } = self.steps;
         state.lock().step(self.id).is_waiting = true;
         changed.notify_waiters();
         loop {
-            // Siblings that the handler has not polled yet start now.
-            yield_now().await;
+            self.turn(Turn::Failure).await;
             let change = changed.notified();
             if state.lock().is_quiet_for(self) {
                 return;
@@ -259,9 +269,10 @@ enum Urgency {
 
 const fn urgency(reason: &Failure) -> Urgency {
     match reason.action() {
-        FailureAction::Unstorable | FailureAction::Fatal | FailureAction::StepFailed => {
-            Urgency::BrokenRule
-        }
+        FailureAction::Unstorable
+        | FailureAction::Fatal
+        | FailureAction::StepFailed
+        | FailureAction::Diverged => Urgency::BrokenRule,
         FailureAction::RetryIn(delay) | FailureAction::RetryStep(delay) => Urgency::Delayed(delay),
         FailureAction::Retry
         | FailureAction::Unavailable

@@ -15,8 +15,8 @@ use tidings_types::id::NodeId;
 use tidings_types::name::FormerNames;
 use tidings_types::name::{GroupName, service_of};
 
-use crate::active_steps::StopSignal;
 use crate::actor::ChildActor;
+use crate::driver::Driver;
 use crate::projection_check::ProjectionCheck;
 use crate::publish::Publisher;
 use crate::step_probe::StepProbe;
@@ -43,7 +43,7 @@ pub struct ServiceContext {
     answer_handlers: Arc<BTreeMap<&'static str, usize>>,
     /// Whether the plan lets callers cancel some of its events.
     pub(crate) has_cancellable_handler: bool,
-    pub(crate) stop_signal: Arc<StopSignal>,
+    pub(crate) driver: Arc<Driver>,
     /// Set if the plan is valid only for a service with a projection.
     pub(crate) projection_check: Option<Arc<ProjectionCheck>>,
 }
@@ -73,7 +73,7 @@ impl ServiceContext {
             propagated: Arc::default(),
             answer_handlers: Arc::default(),
             has_cancellable_handler: false,
-            stop_signal: Arc::default(),
+            driver: Arc::default(),
             projection_check: None,
         }
     }

@@ -80,7 +80,7 @@ pub struct Cx {
     pub(crate) emitted: Emitted,
     pub(crate) step_log: StepLog,
     /// Empty until the first step, so that other calls allocate nothing.
-    pub(crate) steps: OnceLock<Box<CallSteps>>,
+    pub(crate) steps: OnceLock<Arc<CallSteps>>,
 }
 
 impl Cx {

@@ -128,6 +128,16 @@ impl Emitted {
         })
     }
 
+    /// Lets the following IDs derive from a workflow's operation.
+    pub(crate) fn enter_operation(&mut self, id_prefix: &str, name: &str) {
+        self.ids = Some(Box::new(DerivedIds::of_operation(id_prefix, name)));
+    }
+
+    /// Whether the call has made an ask, for which its service may lack capacity.
+    pub(crate) fn has_asks(&self) -> bool {
+        self.conversation.as_ref().is_some_and(|it| !it.asks.is_empty())
+    }
+
     /// Dead-letters an event that was acked earlier. `timer_topic` is where the dead letter is stored.
     pub(crate) fn dead_letter(&mut self, timer_topic: TopicId, event: &NewEvent<'_>, error: &str) {
         if let Err(reason) = self.conversation().replies.push_dead_letter(timer_topic, event, error)

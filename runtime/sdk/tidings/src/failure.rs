@@ -89,6 +89,8 @@ pub(crate) enum FailureAction {
     Unstorable,
     /// A step's final failure. The key may pause, unless the handler has compensated.
     StepFailed,
+    /// A workflow's function does not fit its run, which waits for a deploy.
+    Diverged,
     Skip,
 }
 
@@ -118,6 +120,10 @@ impl Failure {
 
     pub(crate) fn unstorable(message: impl Into<String>) -> Self {
         Self { action: FailureAction::Unstorable, ..Self::from(message.into()) }
+    }
+
+    pub(crate) fn diverged(message: impl Into<String>) -> Self {
+        Self { action: FailureAction::Diverged, ..Self::from(message.into()) }
     }
 
     /// A failure that dead-letters the event immediately, because no retry can succeed.
@@ -285,6 +291,7 @@ impl fmt::Debug for Failure {
             FailureAction::Unavailable => write!(f, "unavailable: {self}"),
             FailureAction::Fatal | FailureAction::StepFailed => write!(f, "fatal: {self}"),
             FailureAction::Unstorable => write!(f, "unstorable: {self}"),
+            FailureAction::Diverged => write!(f, "diverged: {self}"),
             FailureAction::Skip => write!(f, "skip: {self}"),
         }
     }

@@ -192,6 +192,7 @@ pub mod handler;
 mod given_cx;
 
 mod active_steps;
+mod driver;
 mod erased;
 
 #[cfg(feature = "postgres")]

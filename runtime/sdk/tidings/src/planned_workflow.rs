@@ -104,6 +104,11 @@ impl PlannedWorkflow {
             .map(move |start| DeclaredWorkflow { start, receives: receives.clone() })
     }
 
+    /// Its signals, except its own start type, which already has a handler.
+    fn other_signals(&self) -> impl Iterator<Item = &InputType> {
+        self.signals.iter().filter(|signal| signal.event_type.id != self.start.event_type.id)
+    }
+
     fn spec(&self) -> WorkflowSpec {
         let versions = |input: &InputType| {
             versions_of(input.event_type).map(|version| version.name.to_owned()).collect()
@@ -163,7 +168,7 @@ pub(crate) fn add_handlers(
     };
 
     let mut signal_types = Vec::new();
-    for signal in workflows.iter().flat_map(|workflow| &workflow.signals) {
+    for signal in workflows.iter().flat_map(PlannedWorkflow::other_signals) {
         if !signal_types.contains(&signal.event_type.id) {
             signal_types.push(signal.event_type.id);
             check_type(signal, handlers)?;

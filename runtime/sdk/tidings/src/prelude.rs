@@ -37,4 +37,4 @@ pub use crate::service::Service;
 pub use crate::state::{Stateful, Timer};
 pub use crate::tick::Tick;
 pub use crate::units::Units;
-pub use crate::workflow::{Either, IfRunning, RunError, RunStatus, Workflow};
+pub use crate::workflow::{Either, IfRunning, RunError, RunStatus, Winner, Workflow};

@@ -1,8 +1,12 @@
 //! Handles a workflow's events: lets the engine route each, calls the function if needed, and commits with one ack.
 
+use std::collections::BTreeMap;
 use std::mem;
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
 
+use futures_util::FutureExt;
+use futures_util::future::FusedFuture;
 use tidings_actors::service::WorkerEvents;
 use tidings_actors::service::row_edits::{RowEdits, take_fired, unreadable_state};
 use tidings_api::payload::is_tombstone;
@@ -13,8 +17,8 @@ use tidings_types::stack_trace::StackTrace;
 use tidings_workflow::{Changes, Children, Routed, route};
 use tracing::error;
 
-use crate::active_steps::until_stopped;
 use crate::cx::StateCx;
+use crate::driver::awaits_anything;
 use crate::emit::Emitted;
 use crate::erased::{AnyValue, ErasedWorkflows, WorkflowEvent};
 use crate::failure::{Failure, FailureAction, Handled};
@@ -22,9 +26,10 @@ use crate::kept_row::KeptRow;
 use crate::map::call::LazyEntries;
 use crate::run_stateful::{commit, end_entries, unreadable, unreadable_entry};
 use crate::worker_context::WorkerContext;
-use crate::workflow::activation::{Activation, Ending, unfit};
+use crate::workflow::activation::{Activation, Ending};
 use crate::workflow::host::Host;
 use crate::workflow::spec::CheckPayload;
+use crate::workflow::waits::unfit;
 use crate::workflow::{OnceCx, Workflow};
 
 /// A run whose function the event has called.
@@ -70,7 +75,7 @@ pub(crate) async fn handle(
     let mut activated = None;
     let changes = match route(host.context()).await {
         Ok(Routed::Done(changes)) => {
-            host.add(&changes, None);
+            host.add(&changes, "", BTreeMap::new());
             Ok(*changes)
         }
         Ok(Routed::Activate(engine)) => {
@@ -83,8 +88,15 @@ pub(crate) async fn handle(
         }
         Err(error) => Err(host.fail(error)),
     };
+    let steps = host.cx.steps.get().cloned();
     let stored = store_changes(host, changes, &mut kept, worker_context, events).await;
     worker_context.kept_row.put(kept);
+    if let Some(steps) = steps
+        && !stored.as_ref().is_ok_and(DeliveryResult::is_success)
+    {
+        // If this fails too, the retry repeats the call with the same idempotency key.
+        _ = steps.commit_last_step().await;
+    }
     let result = stored.unwrap_or_else(|failure| {
         worker_context.failed(&delivery, &name_run(failure, activated.as_ref()), events)
     });
@@ -150,13 +162,16 @@ async fn activate(
         }
         Err(failure) => Err(failure),
     };
-    let Activation { mut host, engine, new_ask, .. } = wf.activation;
+    let Activation { mut host, engine, waits, .. } = wf.activation;
+    let id_prefix = engine.run().id_prefix();
     let changes = match turn {
-        Ok(turn) => engine.finish(host.context(), turn).await.map_err(|error| host.fail(error)),
+        Ok(turn) => {
+            Box::pin(engine.finish(host.context(), turn)).await.map_err(|error| host.fail(error))
+        }
         Err(failure) => Err(failure),
     };
     if let Ok(changes) = &changes {
-        host.add(changes, new_ask.into_inner());
+        host.add(changes, &id_prefix, waits.take_new_asks());
         if let Some(probe) = host.cx.context.step_probe() {
             probe.activation_ended(host.cx.service(), &host.cx);
         }
@@ -178,10 +193,23 @@ async fn call(
     let function =
         decode(workflow, input.as_bytes()).map_err(|error| unfit(workflow, &error.reason))?;
     let mut prepared = worker_context.prepare_call(&wf.activation.host.cx.metadata, 1);
-    let stop = &worker_context.context.stop_signal;
+    let waits = Arc::clone(&wf.activation.waits);
     let mut ending = None;
     let activation = Box::pin(async {
-        let returned = until_stopped(function(service, wf), stop).await;
+        // Fused, because a function whose timer has beaten its wait may have returned.
+        let mut called = function(service, wf).fuse();
+        let running = AssertUnwindSafe(worker_context.context.driver.run(&mut called));
+        let returned = match running.catch_unwind().await {
+            Ok(returned) => returned,
+            Err(panic) => {
+                _ = waits.steps.commit_last_step().await;
+                resume_unwind(panic)
+            }
+        };
+        if waits.is_waiting() && (called.is_terminated() || awaits_anything(&mut called)) {
+            waits.reject_race();
+        }
+        drop(called);
         match ending.insert(wf.activation.conclude(returned)) {
             Err(failure) | Ok(Ending::Failed(failure)) => Err(failure.copy_for_event()),
             Ok(_) => Ok(()),
@@ -231,7 +259,12 @@ async fn store_changes(
     if let Some(writes) = changes.checkpoint(cx.key(), n_bytes) {
         return Ok(events.checkpoint(&cx.delivery, writes));
     }
-    if let Some(Children { service, token, keys }) = &changes.cancelled {
+    if let Some(steps) = cx.steps.get()
+        && (cx.emitted.has_asks() || !changes.is_sure_to_commit(cx.key()))
+    {
+        steps.commit_last_step().await?;
+    }
+    for Children { service, token, keys } in &changes.cancelled {
         let cancelled = cx.publisher().handle.cancel_children(service, token, keys, None).await;
         cancelled.map_err(Failure::unavailable)?;
     }
@@ -241,7 +274,12 @@ async fn store_changes(
     // A `once` may have changed the state that an ordinary handler left decoded.
     kept.state = None;
     let cx = cx.cx;
-    commit(row, writes, kept, cx.emitted, &cx.metadata.delivery, worker_context, events).await
+    let delivery = &cx.metadata.delivery;
+    let result = commit(row, writes, kept, cx.emitted, delivery, worker_context, events).await?;
+    Ok(match (result, changes.skip_reason) {
+        (DeliveryResult::Done, Some(reason)) => DeliveryResult::Skipped { reason },
+        (result, _) => result,
+    })
 }
 
 /// Adds the run to an error that pauses its key.
@@ -251,6 +289,10 @@ fn name_run(failure: Failure, run: Option<&Activated>) -> Failure {
             let message = format!("{}: {failure}", run.description);
             // Five unstorable events would open the circuit breaker, which retries them instead of pausing.
             failure.with_message(message).with_action(FailureAction::StepFailed)
+        }
+        (Some(run), FailureAction::Diverged) => {
+            let message = format!("{}: {failure}", run.description);
+            failure.with_message(message)
         }
         _ => failure,
     }

@@ -103,9 +103,11 @@
 //!
 //! # Concurrent steps
 //!
-//! Steps are futures that share the context, so `join!` and `try_join!` run them together. A step returns its failure
-//! only once its siblings have finished. A step can contain steps: wrap a race in a step, and each
-//! attempt has the same winner.
+//! Steps are futures that share the context, so `join!` and `try_join!` run them together, and `select!` races them.
+//! Every attempt sees them finish in the same order. A step returns its failure only once its siblings have finished.
+//! A step that the handler drops is *abandoned*: once another step has started, it is never called again.
+//!
+//! A step can also contain steps, or a race of plain calls:
 //!
 //! ```
 //! # use tidings::prelude::*;
@@ -185,6 +187,8 @@
 //! If the cluster cannot record a step right now, the attempt fails without being counted.
 
 pub(crate) mod call;
+mod commits;
+mod guard;
 pub(crate) mod replay;
 pub(crate) mod run;
 
@@ -201,11 +205,11 @@ use tidings_types::step::input_hash;
 
 use crate::codec::to_json;
 use crate::failure::Handled;
-use crate::step::run::{PlannedStep, StepFn, StepOptions};
+use crate::step::run::{PlannedStep, Purpose, StepFn, StepOptions};
 
 /// A durable step in a handler, from [`Cx::step`](crate::cx::Cx::step). Its output is the recorded result.
 ///
-/// It borrows the context, so it cannot outlive its handler. Dropping it cancels its call.
+/// It borrows the context, so it cannot outlive its handler. Dropping it [abandons](crate::step#concurrent-steps) its call.
 ///
 /// # Panics
 /// Setting an option panics once the step has been polled.
@@ -280,17 +284,27 @@ impl<'a, T> Step<'a, T> {
         self
     }
 
-    /// Drops a call that takes longer. That is an ordinary error with an unknown outcome. The handler's timeout still
-    /// covers the whole attempt. A running [`cx.blocking`](crate::cx::Cx::blocking) extends both.
+    /// Drops a call that takes longer. That is an ordinary error with an unknown outcome. The handler's timeout is
+    /// postponed if it would come first. A running [`cx.blocking`](crate::cx::Cx::blocking) extends both.
     pub fn timeout(mut self, limit: Duration) -> Self {
         self.options().timeout = Some(limit);
         self
     }
 
-    /// Marks a step that only records a value, so it is never cancelled and compensates nothing.
-    pub(crate) fn without_effect(mut self) -> Self {
-        self.options().is_value = true;
+    /// Lets a workflow's open runs make this call although they have passed its place. Without it, they
+    /// [pause](crate::workflow#deploys), because the step may be an old one with a new name.
+    pub fn added(self) -> Self {
+        self.with_purpose(Purpose::AddedEffect)
+    }
+
+    pub(crate) fn with_purpose(mut self, purpose: Purpose) -> Self {
+        self.options().purpose = purpose;
         self
+    }
+
+    /// It is empty once the step has started.
+    pub(crate) fn name(&self) -> &str {
+        self.planned.as_ref().map_or("", |(step, _)| &step.name)
     }
 
     fn options(&mut self) -> &mut StepOptions {

@@ -119,6 +119,10 @@ impl StepProbe {
         self.must_crash.store(true, Ordering::Relaxed);
     }
 
+    pub(crate) fn must_crash(&self) -> bool {
+        self.must_crash.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn steps(&self) -> Vec<TestStep> {
         self.steps.lock().clone()
     }

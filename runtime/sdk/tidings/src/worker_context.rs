@@ -13,6 +13,7 @@ use tidings_actors::cluster::BoxFuture;
 #[cfg(feature = "postgres")]
 use tidings_actors::delivery::blocking_calls::BlockingCalls;
 use tidings_actors::service::WorkerEvents;
+use tidings_actors::service::row_edits::diverged;
 use tidings_actors::telemetry::handler_journal::{Place, RunningHandler};
 use tidings_actors::telemetry::spans::Parent;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
@@ -25,10 +26,10 @@ use tidings_types::stack_trace::StackTrace;
 use tokio::time::sleep;
 use tracing::{debug, error, info, warn};
 
-use crate::active_steps::{StopSignal, until_stopped};
 use crate::codec::DecodeError;
 use crate::context::ServiceContext;
 use crate::cx::Cx;
+use crate::driver::Driver;
 use crate::emit::Emitted;
 use crate::failure::{Failure, FailureAction, Handled};
 use crate::hook::{Call, HookFn, Next};
@@ -118,7 +119,7 @@ impl WorkerContext {
         PreparedCall {
             spans: self.spans(&first.delivery, n_events),
             hook,
-            stop_signal: &self.context.stop_signal,
+            driver: &self.context.driver,
         }
     }
 
@@ -211,6 +212,7 @@ impl WorkerContext {
             FailureAction::Fatal => events.fatal(delivery, message),
             FailureAction::Unstorable => events.unstorable(delivery, message),
             FailureAction::StepFailed => events.step_failed(delivery, message),
+            FailureAction::Diverged => diverged(delivery, &message),
             FailureAction::Retry => events.failed(delivery, FailureClass::Error, message),
             FailureAction::RetryIn(after) => events.retry_in(delivery, after, message),
             FailureAction::RetryStep(after) => WorkerEvents::retry_step(after, message),
@@ -432,7 +434,7 @@ pub(crate) struct PreparedCall<'a> {
     spans: CallSpans,
     /// The hook with its call. The call is in a box, so that a call without a hook has fewer bytes to move.
     hook: Option<(&'a HookFn, Box<Call>)>,
-    stop_signal: &'a StopSignal,
+    driver: &'a Driver,
 }
 
 impl PreparedCall<'_> {
@@ -443,7 +445,7 @@ impl PreparedCall<'_> {
         &mut self,
         handler: BoxFuture<'_, Handled<R>>,
     ) -> Handled<Option<R>> {
-        let handler = until_stopped(handler, self.stop_signal);
+        let handler = self.driver.run(handler);
         let Some((hook, call)) = self.hook.take() else {
             return self.spans.around(handler).await.map(Some);
         };

@@ -69,18 +69,36 @@
 //! acquire locks, transactions and temporary files inside a step. An `emit` or `reply` in a destructor has no effect
 //! while the future is being dropped.
 //!
-//! Steps can run concurrently, but a run has one wait at a time. Waits borrow the context mutably, so this does not
-//! compile:
+//! # Select and join
 //!
-//! ```compile_fail,E0499
+//! [`select`](Workflow::select) waits for the first of several operations, and [`join`](Workflow::join) for all of them:
+//!
+//! ```
 //! # use tidings::prelude::*;
-//! # async fn example(wf: &mut Workflow) {
-//! tokio::join!(wf.sleep("trial", 14.days()), wf.sleep("reminder", 7.days()));
+//! # #[derive(Event, Serialize, Deserialize)]
+//! # #[event(topic = "quotes", type = "quote.wanted.v1", key = id, reply = u64)]
+//! # struct Quote { id: u64 }
+//! # #[derive(Event, Serialize, Deserialize)]
+//! # #[event(topic = "orders", type = "order.withdrawn.v1", key = id)]
+//! # struct Withdraw { id: u64 }
+//! # async fn example(wf: &mut Workflow) -> Handled<Option<u64>> {
+//! let quote = wf.ask("quote", "pricing", Quote { id: 7 });
+//! let withdrawn = wf.receive::<Withdraw>("withdrawn");
+//! match wf.select("outcome", (&quote, withdrawn, wf.sleep("deadline", 1.days()))).await? {
+//!     Winner::First(cents) => Ok(Some(cents)),
+//!     Winner::Second(_) | Winner::Third(()) => {
+//!         quote.cancel().await;
+//!         Ok(None)
+//!     }
+//! }
 //! # }
 //! ```
 //!
-//! Instead, receive [`Either`] of several types, use [`ask_all`](Workflow::ask_all), or give the wait its own `timeout`.
-//! Tokio's `timeout` and `select!` cannot end a wait, because they are dropped with the function.
+//! A loser can be awaited again: a sleep keeps its deadline, a receive has taken no signal, and an ask continues. Steps
+//! can race only other steps, whose losers are [abandoned](crate::step#concurrent-steps).
+//!
+//! Tokio's `timeout`, `select!` and `join!` work on steps. Around a wait they pause the run, because they are dropped with
+//! the function.
 //!
 //! # Starting
 //!
@@ -93,7 +111,10 @@
 //!
 //! A signal is an event with the run's key. It is buffered until a [`receive`](Workflow::receive) takes it. A key
 //! buffers 1,000 signals of up to 240 KiB, and dead-letters others. A signal that precedes its key's first run waits an
-//! hour for it, and then becomes a dead letter. A finished run's signals never reach the next run.
+//! hour for it, and then becomes a dead letter. What a run leaves at its end passes to the runs that are queued by then,
+//! but only a receive with a [`filter`](Receive::filter) takes it. `tidings status` counts the signals that no run took.
+//!
+//! A workflow may receive its own start type. Such an event signals the key's open run, or else starts one.
 //!
 //! # Failures
 //!
@@ -134,8 +155,9 @@
 //!
 //! # Deploys
 //!
-//! A deploy may add, remove and reorder steps. An open run executes an added step when it next wakes, even if it has
-//! passed that place. To spare such runs, or to add or remove a wait, branch on [`patched`](Workflow::patched):
+//! A deploy may remove and reorder steps. If a run meets a new step, `once` or wait at a place that it has already passed,
+//! it pauses before any effect, and resumes by itself once fitting code returns. So mark a step that such runs should
+//! make up for as [`added`](crate::step::Step::added), and branch on [`patched`](Workflow::patched) for other changes:
 //!
 //! ```
 //! # use tidings::prelude::*;
@@ -155,9 +177,13 @@ pub(crate) mod host;
 mod new_ask;
 mod once_cx;
 pub(crate) mod spec;
+pub(crate) mod waits;
 
 pub use ask_result::AskFailed;
-pub use context::{Ask, Either, Receivable, Receive, ReceiveWithin, Signal, Workflow};
+pub use context::{
+    Ask, Branch, Branches, Either, Receivable, Receive, ReceiveWithin, Signal, Sleep, Winner,
+    Workflow,
+};
 pub use handle::{RunError, RunHandle};
 pub use once_cx::OnceCx;
 pub use spec::IfRunning;

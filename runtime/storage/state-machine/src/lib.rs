@@ -61,6 +61,7 @@ pub use state::erasures::queries::ErasureQueries;
 pub use state::groups::queries::{GroupQueries, GroupView, SubscriptionView};
 pub use state::keyed_state::large_states::LargeState;
 pub use state::keyed_state::totals::StateTotals;
+pub use state::keyed_state::unreceived::UnreceivedSignals;
 pub use state::losses::queries::LossQueries;
 pub use state::losses::table::{Loss, LossCause, LossRecord};
 pub use state::moves::queries::MoveQueries;

@@ -50,6 +50,7 @@ use crate::state::duplicates::recent_ids::RecentIds;
 use crate::state::erasures::table::Erasures;
 use crate::state::groups::quota::Quota;
 use crate::state::groups::table::Groups;
+use crate::state::keyed_state::unreceived::UnreceivedSignals;
 use crate::state::losses::table::Losses;
 use crate::state::passed_over::table::PassedOver;
 use crate::state::requests::table::RequestTable;
@@ -123,6 +124,7 @@ pub struct StateMachine {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AddedTables {
     pub(crate) passed_over: PassedOver,
+    pub(crate) unreceived: BTreeMap<GroupId, UnreceivedSignals>,
 }
 
 impl StateMachine {

@@ -230,7 +230,7 @@ pub(crate) enum Command {
     /// Per-key state and timers of stateful services: get, list, set, remove
     #[command(subcommand)]
     State(state::Command),
-    /// Workflow runs: list, show, get a result, signal, cancel, resume
+    /// Workflow runs: list, show, get a result, signal, cancel, resume, restart
     #[command(subcommand)]
     Workflow(workflow::Command),
     /// Cron schedules: list, show, set, run now, remove

@@ -179,7 +179,7 @@ async fn deadline(parts: &WorkerParts, service: &str, extending: &BlockingCalls)
         let (running, has_unstarted) = parts.inbox.with_batches(|batches| {
             let running = batches.running().map(|running| {
                 let allowed = parts.policy_of(&running.delivery).timeout;
-                (running.since + allowed, allowed)
+                (running.since + allowed + running.extension, allowed)
             });
             (running, batches.has_unstarted())
         });

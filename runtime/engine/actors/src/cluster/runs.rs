@@ -23,7 +23,7 @@ pub struct RunQuery {
 pub enum RunLookupError {
     /// Neither the run nor its unhandled start event exists.
     #[error(
-        "service {service} has no run {id:?} for key {key:?}; it never started, was skipped, or finished over a day ago"
+        "service {service} has no run {id:?} for key {key:?}; it never started, was skipped, or is no longer kept"
     )]
     NotFound {
         /// The service's name.

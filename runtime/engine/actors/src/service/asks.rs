@@ -10,7 +10,7 @@ use bytes::Bytes;
 use thiserror::Error;
 use tidings_core::worker_batches::Delivery;
 use tidings_types::ask::answers_type;
-use tidings_types::derived_id::DerivedIds;
+use tidings_types::derived_id::{DerivedIds, queued_request_id};
 use tidings_types::event::{BadEvent, ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
 use tidings_types::layout::ask::{NewAsk, QueuedRequest, QueuedRequests, origin_of};
@@ -233,6 +233,16 @@ impl Asks {
         }
         self.n_bytes += draft.queue(request);
         Ok(Route::Queued)
+    }
+
+    /// The ID that the next request gets if it is queued. A workflow's direct requests use it too, so that their IDs do
+    /// not depend on what else the call emits.
+    ///
+    /// # Panics
+    /// If no ask has begun.
+    pub fn next_request_id<'b>(&self, buffer: &'b mut [u8; ID_BYTES]) -> &'b str {
+        let draft = self.drafts.last().expect("an ask has begun");
+        queued_request_id(&draft.id, draft.n_requests, buffer)
     }
 
     /// Whether the call has not asked.

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use ractor::{ActorCell, Message, RpcReplyPort, SpawnErr};
 use thiserror::Error;
+use tidings_core::supervision::ExitReason;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::time::{sleep, timeout};
@@ -76,6 +77,7 @@ struct Incarnation {
     /// The supervisor's child that runs the actor.
     host: ActorCell,
     n_calls: AtomicUsize,
+    has_replied: AtomicBool,
     exit: watch::Sender<Option<Exit>>,
 }
 
@@ -168,17 +170,23 @@ impl ActorSlot {
             actor,
             host,
             n_calls: AtomicUsize::new(0),
+            has_replied: AtomicBool::new(false),
             exit: watch::Sender::new(None),
         };
         self.current.send_replace(Some(Arc::new(incarnation)));
     }
 
-    /// Fails the calls in flight, and returns their number.
-    pub(crate) fn exited(&self, reason: &str) -> usize {
-        let Some(incarnation) = self.current.send_replace(None) else { return 0 };
+    /// Fails the calls in flight. If there are any, returns the reason for the supervisor.
+    pub(crate) fn exited(&self, reason: &str) -> Option<ExitReason> {
+        let incarnation = self.current.send_replace(None)?;
         let n_calls = incarnation.n_calls.load(Ordering::SeqCst);
         incarnation.exit.send_replace(Some(Exit { reason: reason.to_owned(), n_calls }));
-        n_calls
+        let has_replied = incarnation.has_replied.load(Ordering::SeqCst);
+        (n_calls > 0).then_some(if has_replied {
+            ExitReason::OverEvent
+        } else {
+            ExitReason::OverFirstCall
+        })
     }
 }
 
@@ -209,6 +217,7 @@ impl Call {
 
     async fn reply<T>(&self, reply: oneshot::Receiver<T>) -> Result<T, NoReply> {
         if let Ok(reply) = reply.await {
+            self.incarnation.has_replied.store(true, Ordering::SeqCst);
             return Ok(reply);
         }
         // A panic drops the port a moment before the supervisor learns of it.

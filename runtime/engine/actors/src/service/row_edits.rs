@@ -12,7 +12,7 @@ use tidings_types::limits::{
     KEY_MAPS_MAX, KEY_TIMERS_MAX, TIMER_NAME_BYTES_MAX, TRANSACTION_BYTES_MAX,
 };
 use tidings_types::timer::FiredTimer;
-use tidings_types::workflow::{is_cancellation, is_reserved};
+use tidings_types::workflow::{DIVERGED_PREFIX, is_reserved, is_run_command};
 
 /// The delays for an event whose state this process cannot read. The first ones are short, because during a
 /// deploy the next process may be a newer one.
@@ -96,7 +96,7 @@ impl RowEdits {
             row.take_timer(&name);
             row.timers.extend(due_ms.map(|due_ms| RowTimer { due_ms, token: token(), name }));
         }
-        match row.timers.iter().filter(|timer| !is_cancellation(&timer.name)).count() {
+        match row.timers.iter().filter(|timer| !is_run_command(&timer.name)).count() {
             0..=KEY_TIMERS_MAX => {
                 revise(row, origin, self.entries).map_err(|error| error.to_string())
             }
@@ -185,9 +185,9 @@ fn has_map(row: &Row, name: &str) -> bool {
 }
 
 fn checked(name: String) -> Result<String, String> {
-    if is_cancellation(&name) {
+    if is_run_command(&name) {
         return Err(format!(
-            "handlers cannot change the timer {name}, because it cancels a workflow run"
+            "handlers cannot change the timer {name}, because it cancels or restarts a workflow run"
         ));
     }
     match name.len() {
@@ -229,6 +229,13 @@ pub fn unreadable_state(delivery: &Delivery, error: &str) -> DeliveryResult {
          `tidings state set --help`"
     );
     let after = UNREADABLE.delay_after(delivery.attempt - 1);
+    DeliveryResult::Retry { after, class: FailureClass::UnreadableState, message }
+}
+
+/// The result of an event whose workflow function does not fit its run. It waits for a deploy in the same way.
+pub fn diverged(delivery: &Delivery, error: &str) -> DeliveryResult {
+    let after = UNREADABLE.delay_after(delivery.attempt - 1);
+    let message = format!("{DIVERGED_PREFIX}{error}");
     DeliveryResult::Retry { after, class: FailureClass::UnreadableState, message }
 }
 

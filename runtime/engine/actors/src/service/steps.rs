@@ -30,6 +30,8 @@ use crate::telemetry::metrics::ServiceLabel;
 
 /// The most time that a handler keeps to end its call before its timeout, if no leader replies.
 const TIMEOUT_MARGIN_MAX: Duration = Duration::from_secs(1);
+/// Keeps a step's timeout of `Duration::MAX` from overflowing a deadline.
+const EXTENDED_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// The unreached steps that a log line names.
 const NAMED_STEPS_MAX: usize = 20;
 
@@ -126,6 +128,26 @@ impl StepLog {
         Ok(earlier.unwrap_or(step))
     }
 
+    /// The time until shortly before the handler's timeout.
+    pub fn time_left(&self) -> Duration {
+        self.running().map_or(Duration::ZERO, |running| self.patience(&running))
+    }
+
+    /// Postpones the handler's timeout if a step's own would outlast it.
+    pub fn make_time_for(&self, step_timeout: Duration) {
+        let needed = step_timeout.min(EXTENDED_MAX) + TIMEOUT_MARGIN_MAX;
+        let time_left = self.time_left();
+        if step_timeout > time_left {
+            self.extend_timeout(needed.saturating_sub(time_left));
+        }
+    }
+
+    /// Postpones the handler's timeout.
+    pub fn extend_timeout(&self, by: Duration) {
+        let by = by.min(EXTENDED_MAX + TIMEOUT_MARGIN_MAX);
+        self.parts.inbox.with_batches(|batches| batches.extend_timeout(self.event, by));
+    }
+
     /// The time until the stop of this process interrupts the handler; `None` if no drain has begun.
     pub fn drain_time_left(&self) -> Option<Duration> {
         self.parts.process.condition().drain_time_left()
@@ -158,7 +180,7 @@ impl StepLog {
 
     /// How long a request may take. It ends shortly before the timeout of the handler, which would use an attempt.
     fn patience(&self, running: &RunningEvent) -> Duration {
-        let allowed = self.parts.policy_of(&running.delivery).timeout;
+        let allowed = self.parts.policy_of(&running.delivery).timeout + running.extension;
         let margin = TIMEOUT_MARGIN_MAX.min(allowed / 10);
         let elapsed = self.parts.clock.now().saturating_sub(running.since);
         if elapsed > allowed {

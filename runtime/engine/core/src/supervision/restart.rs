@@ -13,6 +13,11 @@ const PROBATION_MIN: Duration = Duration::from_secs(10);
 /// The uptime from which a task counts as working in any case. Linux gives up a TCP handshake after about two minutes.
 const PROBATION_MAX: Duration = Duration::from_secs(180);
 
+/// The fruitless incarnations that restart at once, because a few bad messages may have caused them.
+const FRUITLESS_FREE: u32 = 5;
+/// Callers wait for the restart, so its delay stays short.
+const FRUITLESS: Backoff = Backoff::new(RESTART_DELAY_MIN, Duration::from_secs(1));
+
 /// The crashes of one child since it last worked.
 #[derive(Clone, Debug)]
 pub(super) struct CrashHistory {
@@ -44,6 +49,11 @@ impl CrashHistory {
     pub(super) fn probation(&self) -> Duration {
         (self.last_uptime + PROBATION_MIN).min(PROBATION_MAX)
     }
+}
+
+/// The delay before an actor restarts, if this many incarnations in a row have crashed without replying to any call.
+pub(super) fn fruitless_delay(n_fruitless: u32) -> Duration {
+    n_fruitless.checked_sub(FRUITLESS_FREE + 1).map_or(Duration::ZERO, |n| FRUITLESS.delay_after(n))
 }
 
 #[cfg(test)]

@@ -148,6 +148,24 @@ fn crashes_caused_by_events_do_not_count() {
     }
 }
 
+/// An actor that connects when it starts must not flood a server that fails every query.
+#[test]
+fn an_actor_that_never_replies_backs_off_until_it_does() {
+    let mut world = World::new(Strategy::OneForOne, &PERMANENT);
+    let mut delay_after = |reason| {
+        world.supervision.ended(2, reason, world.now, &mut world.actions);
+        let [SupervisorAction::Start { after, .. }] = world.actions[..] else { panic!() };
+        world.up.remove(&2);
+        world.run_actions();
+        world.pass_delays();
+        after.as_millis()
+    };
+    let delays = [(); 11].map(|()| delay_after(ExitReason::OverFirstCall));
+    assert_eq!(delays, [0, 0, 0, 0, 0, 100, 200, 400, 800, 1_000, 1_000]);
+    assert_eq!(delay_after(ExitReason::OverEvent), 0);
+    assert_eq!(delay_after(ExitReason::OverFirstCall), 0);
+}
+
 #[test]
 fn a_failing_child_restarts_for_ever_and_shows_until_it_is_up() {
     for (strategy, health) in [

@@ -12,8 +12,8 @@ use crate::dispatcher::scheduler::EarlierEvents;
 /// What the leader knows of an attempt that a process claims.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AttemptState {
-    /// It is in flight at that process.
-    Running { key_hash: u64, client: ClientKey, earlier: EarlierEvents },
+    /// It is in flight at that process. A handler `may_have_run` at an earlier delivery of this leader.
+    Running { key_hash: u64, client: ClientKey, earlier: EarlierEvents, may_have_run: bool },
     /// The process has not said yet which events it holds.
     Unknown,
     /// It does not count.
@@ -48,6 +48,7 @@ impl Dispatcher {
         }
         let key_hash = scheduler.key_hash(id);
         let client = members.get(scheduler.member_of(id)).client();
-        AttemptState::Running { key_hash, client, earlier: scheduler.earlier_events(id) }
+        let earlier = scheduler.earlier_events(id);
+        AttemptState::Running { key_hash, client, earlier, may_have_run: tracked.may_have_run }
     }
 }

@@ -433,6 +433,12 @@ impl Scheduler {
 
     /// Lets the event wait again, unless it was settled while it was in flight.
     pub(super) fn requeue(&mut self, id: TrackedId) {
+        self.table.events.get_mut(id).may_have_run = true;
+        self.requeue_unstarted(id);
+    }
+
+    /// Like [`requeue`](Self::requeue), if the delivery has had no effect that the log lacks.
+    pub(super) fn requeue_unstarted(&mut self, id: TrackedId) {
         if self.get(id).is_settled {
             return self.remove(id);
         }

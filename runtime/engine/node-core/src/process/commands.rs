@@ -143,8 +143,14 @@ impl<R> NodeProcess<R> {
                 let failure = result.err();
                 self.call_jobs(now, out, |jobs, cx, out| jobs.end_proposal(work, failure, cx, out));
             }
-            Requester::Step { caller, group, n_bytes } => {
+            Requester::Step { caller, group, n_bytes, substitute } => {
                 self.steps.release(group, n_bytes);
+                let result = result.map(|reply| match reply {
+                    CommandReply::StepRecorded { earlier } => {
+                        CommandReply::StepRecorded { earlier: earlier.or(substitute) }
+                    }
+                    other => other,
+                });
                 self.reply(now, caller, result, out);
             }
             Requester::Request(to, id) => {

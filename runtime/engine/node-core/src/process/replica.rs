@@ -171,7 +171,7 @@ impl<R> NodeProcess<R> {
         self.instances.screened_batches = ScreenedBatches::default();
         self.requests.forget_jobs();
         self.jobs.restart(self.replica.state());
-        self.forget_openings();
+        self.change_step_term();
         if !is_leader {
             self.delivery.dispatcher.stop_leading();
             self.delivery.detector.iter_mut().for_each(FailureDetector::stop_leading);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use tidings_types::id::{GroupId, NodeId, Token};
+use tidings_types::step::Step;
 
 use crate::jobs::job::JobWork;
 
@@ -17,8 +18,9 @@ pub(crate) enum Requester<R> {
     Request(NodeId, Token),
     /// A process, which gave the batch this token.
     Batch(NodeId, Token),
-    /// This node, with a step of `n_bytes` for the request with the token `caller`.
-    Step { caller: Token, group: GroupId, n_bytes: usize },
+    /// This node, with a step of `n_bytes` for the request with the token `caller`. A `substitute` is recorded
+    /// instead of the caller's step.
+    Step { caller: Token, group: GroupId, n_bytes: usize, substitute: Option<Box<Step>> },
 }
 
 /// Requests by the token of their proposal. A token is never used twice.

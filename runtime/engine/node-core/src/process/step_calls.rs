@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use tidings_types::fair_quota::FairQuota;
-use tidings_types::id::{GroupId, NodeId, Token};
+use tidings_types::id::{GroupId, NodeId, Token, TopicId};
 use tidings_types::limits::PROPOSED_STEP_BYTES_MAX;
-use tidings_types::offset::TopicOffset;
+use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::step::StepRequest;
 
 /// A request of a process, with the token of its reply.
@@ -21,6 +21,8 @@ pub(super) struct StepCall {
 pub(super) struct StepCalls {
     /// The openings that wait for earlier events: at most one for each event in flight.
     pub(super) openings: BTreeMap<(GroupId, TopicOffset), StepCall>,
+    /// The end of each topic when this node's role last changed.
+    pub(super) earlier_ends: BTreeMap<TopicId, Offset>,
     /// The bytes of the records that each group has proposed.
     proposed_bytes: BTreeMap<GroupId, usize>,
 }

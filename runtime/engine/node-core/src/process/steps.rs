@@ -19,7 +19,9 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::{KEY_BYTES_MAX, STEP_PAGE_BYTES};
 use tidings_types::offset::TopicOffset;
 use tidings_types::seam::TurnTime;
-use tidings_types::step::{OpenSteps, Step, StepAction, StepRecord, StepRefused, StepRequest};
+use tidings_types::step::{
+    OpenSteps, Step, StepAction, StepRecord, StepRefused, StepRequest, StepResult,
+};
 
 use crate::dispatcher::{AttemptState, EarlierEvents};
 use crate::output::NodeOutput;
@@ -45,8 +47,10 @@ impl<R> NodeProcess<R> {
         } else {
             AttemptState::Fenced
         };
-        let (key_hash, client, earlier) = match attempt_state {
-            AttemptState::Running { key_hash, client, earlier } => (key_hash, client, earlier),
+        let (key_hash, client, earlier, may_have_run) = match attempt_state {
+            AttemptState::Running { key_hash, client, earlier, may_have_run } => {
+                (key_hash, client, earlier, may_have_run)
+            }
             AttemptState::Unknown => {
                 return self.reply(now, token, Err(CommandFailure::NotProposed), out);
             }
@@ -80,7 +84,13 @@ impl<R> NodeProcess<R> {
             }
             StepAction::Record { step, tag } => {
                 let step = Step { attempt, ..step };
-                self.propose_step(token, StepRecord { group, event, key_hash, client, tag, step })
+                let is_inherited = self
+                    .steps
+                    .earlier_ends
+                    .get(&event.topic)
+                    .is_some_and(|&end| event.offset < end);
+                let record = StepRecord { group, event, key_hash, client, tag, step };
+                self.propose_step(token, record, may_have_run || is_inherited)
             }
         };
         if let Some(result) = result {
@@ -119,7 +129,8 @@ impl<R> NodeProcess<R> {
         if !self.steps.reserve(group, n_bytes) {
             return Some(Err(CommandFailure::NotProposed));
         }
-        let token = self.requests.issue_for(Requester::Step { caller, group, n_bytes });
+        let token =
+            self.requests.issue_for(Requester::Step { caller, group, n_bytes, substitute: None });
         let journal = journal.clone();
         let read = StepRead { token, group, topic: event.topic, journal, numbers, reply };
         out.push(NodeOutput::Run(Task::ReadSteps(Box::new(read))));
@@ -142,9 +153,25 @@ impl<R> NodeProcess<R> {
     }
 
     /// Proposes a record. Returns its result instead if that needs no entry.
-    fn propose_step(&mut self, caller: Token, record: StepRecord) -> Option<CommandResult> {
-        match self.replica.state().steps().check(&record) {
+    fn propose_step(
+        &mut self,
+        caller: Token,
+        mut record: StepRecord,
+        is_redelivered: bool,
+    ) -> Option<CommandResult> {
+        let steps = self.replica.state().steps();
+        let mut substitute = None;
+        // Older code may have passed this place, and stopped before it recorded a step or used an attempt. A client
+        // sees by itself that an attempt was used.
+        if is_redelivered && record.step.is_patch() && record.step.attempt == 1 {
+            record.step.result = StepResult::Value("false".into());
+            substitute = Some(Box::new(record.step.clone()));
+        }
+        match steps.check(&record) {
             Ok(None) => {}
+            Ok(Some(CommandReply::StepRecorded { earlier })) => {
+                return Some(Ok(CommandReply::StepRecorded { earlier: earlier.or(substitute) }));
+            }
             Ok(Some(reply)) => return Some(Ok(reply)),
             Err(refused) => return Some(refusal(refused)),
         }
@@ -153,7 +180,7 @@ impl<R> NodeProcess<R> {
         if !self.steps.reserve(group, n_bytes) {
             return Some(Err(CommandFailure::NotProposed));
         }
-        let token = self.requests.issue_for(Requester::Step { caller, group, n_bytes });
+        let token = self.requests.issue_for(Requester::Step { caller, group, n_bytes, substitute });
         self.propose(token, SectionKind::Command, Command::RecordStep(record).encode().into());
         None
     }
@@ -172,8 +199,9 @@ impl<R> NodeProcess<R> {
         }
     }
 
-    /// Forgets the waiting openings at the end of a term, in which all requests fail.
-    pub(super) fn forget_openings(&mut self) {
+    /// Forgets the waiting openings of the old term, in which all requests fail, and notes where its events end.
+    pub(super) fn change_step_term(&mut self) {
+        self.steps.earlier_ends = self.replica.state().topic_ends().collect();
         self.steps.openings.clear();
     }
 

@@ -52,6 +52,13 @@ impl NodeHandle {
     pub fn run_backlogs(&self) -> BacklogReader<'_> {
         self.parts.run_backlogs()
     }
+
+    /// Begins to watch the map entry with this store key. The future yields `true` at its next write.
+    pub fn next_write(&self, group: GroupId, entry: Bytes) -> impl Future<Output = bool> + use<> {
+        let (port, written) = oneshot::channel();
+        self.parts.replica.address.tell(ToReplica::WaitForEntry(group, entry, port.into()));
+        async { written.await.is_ok() }
+    }
 }
 
 impl ServerParts {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tidings_actors::service::steps::{OpenSteps, StepClient, StepLogError};
 use tidings_link::instances::Secret;
 use tidings_state_machine::StateMachine;
-use tidings_types::id::NodeId;
+use tidings_types::id::{GroupId, NodeId};
 use tidings_types::name::{CredentialName, GroupName, GroupOwner};
 use tidings_types::step::Step;
 use tokio::time::{sleep, timeout};
@@ -182,6 +182,11 @@ impl Attempts {
         &self.service.consumer
     }
 
+    /// `None` once the service has left its group.
+    pub fn group(&self) -> Option<GroupId> {
+        self.service.read(LeaseTable::group)
+    }
+
     /// The event of the token with this index; `None` if that token is stale.
     pub fn event(&self, idx: usize) -> Option<&LeasedEvent> {
         self.events.get(idx)?.as_deref()
@@ -244,17 +249,18 @@ impl Attempts {
         client.open(from_step, PATIENCE).await.map_err(|error| self.step_error(token, error))
     }
 
-    /// Commits a step of the first token, and extends its lease. Returns the step that counts instead, if its name is
+    /// Commits a step of the token with this index, and extends its lease. Returns the step that counts instead, if its name is
     /// already recorded.
     ///
     /// # Errors
     /// The step is not recorded, unless the leader's reply was lost.
     pub async fn record_step(
         &self,
+        idx: usize,
         step: Step,
         holder: Option<&Secret>,
     ) -> Result<Option<Step>, LeaseError> {
-        let token = self.tokens.first().ok_or(LeaseError::Ended)?;
+        let token = self.tokens.get(idx).ok_or(LeaseError::Ended)?;
         let client = self.step_client(token, StepPurpose::Record, holder)?;
         let _waiting = self.step_requests.admit(token.place, Some(step.name.clone()))?;
         let is_finished = step.result.is_finished();

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::mem;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -198,6 +198,7 @@ impl ClientWorker {
                             }),
                         is_routed: delivery.given_up.is_none()
                             && handler.is_some_and(|handler| handler.is_routed),
+                        open_run: OnceLock::new(),
                         max_silence: handler.map_or(Duration::ZERO, |it| it.max_silence),
                     });
                     Step::Leased
@@ -245,6 +246,10 @@ impl ClientWorker {
     ) {
         let lent_for = now.saturating_sub(self.lent_at);
         let step = match outcome {
+            // The leader must learn that a workflow's function may have run.
+            Outcome::Release if event.is_routed && duration.is_some() => {
+                Step::Reported(Outcome::Release, lent_for.max(Duration::from_nanos(1)))
+            }
             Outcome::Release => Step::Released,
             outcome => Step::Reported(outcome, duration.map_or(lent_for, |it| it.min(lent_for))),
         };

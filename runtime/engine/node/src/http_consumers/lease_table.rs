@@ -111,6 +111,10 @@ impl LeaseTable {
         }
     }
 
+    pub(super) fn group(&self) -> GroupId {
+        self.member.group
+    }
+
     pub(super) fn has_leases(&self) -> bool {
         !self.leases.is_empty()
     }
@@ -389,10 +393,12 @@ impl LeaseTable {
         self.flush(now);
     }
 
-    /// Ends detached leases. Their events lose no attempt.
+    /// Ends detached leases. Their events lose no attempt, although their handlers may have run.
     pub(super) fn release(&mut self, leases: &[Lease], now: Duration) {
-        for open in leases.iter().flat_map(|lease| &lease.events) {
-            self.finish(open, Outcome::Release, None, now);
+        for lease in leases {
+            for open in &lease.events {
+                self.finish(open, Outcome::Release, Some(lease.duration), now);
+            }
         }
         self.flush(now);
     }

@@ -1,6 +1,6 @@
 //! The requests of consumers that lease events, and their results.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use tidings_core::worker_batches::Delivery;
 use tidings_link::instances::Secret;
 use tidings_types::claim::ClientKey;
 use tidings_types::id::{NodeId, WorkerId};
-use tidings_types::layout::entries::EntryWrites;
+use tidings_types::layout::entries::{EntryWrites, MapEntry};
 use tidings_types::layout::row::Row;
 use tidings_types::name::GroupName;
 use tidings_types::stack_trace::StackTrace;
@@ -154,6 +154,8 @@ pub struct LeasedEvent {
     pub is_last_attempt: bool,
     /// Whether the workflow engine routes it. It is then its key's only leased event, and has the row.
     pub is_routed: bool,
+    /// The entry of its key's open run, if that is small and the engine has read it.
+    pub open_run: OnceLock<MapEntry>,
     /// How long its handler may keep the whole client silent.
     pub(super) max_silence: Duration,
 }
@@ -215,6 +217,8 @@ pub enum Outcome {
     /// The state, an emitted event or the reply can never be stored.
     Unstorable(String),
     UnreadableState(String),
+    /// A workflow's function does not fit its run.
+    Diverged(String),
     /// The event was not started, and is delivered again without a failed attempt.
     Release,
     /// The handler goes on after its timeout. Another outcome follows when it has ended.
@@ -229,6 +233,8 @@ pub struct Ack {
     /// The new state as JSON; `None` if it is unchanged or deleted.
     pub state: Option<Bytes>,
     pub edits: RowEdits,
+    /// Present if the event counts as skipped. It then emits nothing.
+    pub skip_reason: Option<String>,
 }
 
 /// The response to a report.

@@ -5,7 +5,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_actors::service::row_edits::{apply_checkpoint, row_of, take_fired, unreadable_state};
+use tidings_actors::service::row_edits::{
+    apply_checkpoint, diverged, row_of, take_fired, unreadable_state,
+};
 use tidings_actors::service::{WorkerEvents, WorkerParts};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::ask::is_answers_type;
@@ -136,6 +138,7 @@ impl Rules<'_> {
             Outcome::Undecodable(error) => policy().undecodable(delivery, error),
             Outcome::Unstorable(error) => policy().unstorable(delivery, error),
             Outcome::UnreadableState(error) => unreadable_state(delivery, &error),
+            Outcome::Diverged(error) => diverged(delivery, &error),
             Outcome::Release | Outcome::Overdue => DeliveryResult::NotStarted,
         };
         Ending::new(result)
@@ -143,10 +146,10 @@ impl Rules<'_> {
 
     /// The ending of a success. The error says why its effects cannot be stored.
     fn succeed(self, delivery: &Delivery, ack: Ack) -> Result<Ending, String> {
-        let Ack { emitted, state, edits } = ack;
+        let Ack { emitted, state, edits, skip_reason } = ack;
         let n_emitted_bytes = emitted_bytes(&emitted);
         let result = if emitted.is_empty() {
-            DeliveryResult::Done
+            skip_reason.map_or(DeliveryResult::Done, |reason| DeliveryResult::Skipped { reason })
         } else {
             DeliveryResult::DoneEmitting(emitted)
         };

@@ -2,7 +2,8 @@
 
 use tidings_api::{OperationKind, RunEventInfo, RunInfo, RunStatus, RunWaitInfo};
 use tidings_types::workflow::{
-    CANCEL_TIMER_PREFIX, Operation, Run, RunState, TERMINATE_TIMER_PREFIX, WAKE_TIMER, token,
+    CANCEL_TIMER_PREFIX, DIVERGED_PREFIX, Operation, Restart, Run, RunState,
+    TERMINATE_TIMER_PREFIX, WAKE_TIMER, Wait, token,
 };
 
 use crate::runs::backlog::{Role, Stage, Unhandled};
@@ -31,12 +32,17 @@ impl<'a> KeyView<'a> {
     pub fn find(self, id: &str) -> Option<RunView> {
         match self.runs.with_id(id) {
             Some(run) => Some(self.stored(run)),
-            None => self.starts().find(|it| it.id == id).map(|start| self.unstored(start)),
+            None => match self.starts().find(|it| it.id == id) {
+                Some(start) => Some(self.unstored(start)),
+                None => self.restarting(id),
+            },
         }
     }
 
     pub fn starts(self) -> impl Iterator<Item = &'a Unhandled> {
-        self.events.iter().filter(|event| event.role == Role::Start)
+        let is_signal =
+            |event| self.runs.open.as_ref().is_some_and(|open| is_awaited_signal(event, open));
+        self.events.iter().filter(move |event| event.role == Role::Start && !is_signal(event))
     }
 
     /// Describes one of the key's stored runs.
@@ -69,16 +75,10 @@ impl<'a> KeyView<'a> {
         } else if let Some(event) = self.events.iter().find(|event| self.wakes(event, run)) {
             view.info.status = RunStatus::Running;
             self.activate(&mut view, event);
-        } else if let Some(wait) = &run.wait {
-            view.info.since_ms = wait.started_ms;
-            view.info.wait = Some(RunWaitInfo {
-                name: wait.name.clone(),
-                kind: operation_kind(wait.kind),
-                started_ms: wait.started_ms,
-                until_ms: wait.until_ms,
-                types: wait.types.clone(),
-                service: wait.service.clone(),
-            });
+        } else if let Some(since_ms) = run.awaited().map(|wait| wait.started_ms).max() {
+            view.info.since_ms = since_ms;
+            view.info.wait = run.wait.as_ref().map(wait_info);
+            view.info.other_waits = run.other_waits.iter().map(wait_info).collect();
         }
         if run.cancellation.is_some() || self.has_cancel_timer(&run.id, run.parent.as_deref()) {
             view.mark_cancelling();
@@ -118,6 +118,21 @@ impl<'a> KeyView<'a> {
         view
     }
 
+    /// Describes a run that exists only as the timer of its restart.
+    fn restarting(self, id: &str) -> Option<RunView> {
+        let mut restarts = self.runs.timers.iter().filter_map(|it| Restart::of_timer(&it.name));
+        let Restart { at_ms, .. } = restarts.find(|restart| restart.starts(id))?;
+        let info = RunInfo {
+            key: String::from_utf8_lossy(&self.runs.key).into_owned(),
+            id: id.to_owned(),
+            status: RunStatus::Queued,
+            started_ms: at_ms,
+            since_ms: at_ms,
+            ..RunInfo::default()
+        };
+        Some(RunView { info, activation: None, blocker: None })
+    }
+
     fn activate(self, view: &mut RunView, event: &Unhandled) {
         let is_failing = |it: &&Unhandled| matches!(it.stage, Stage::Retrying(_) | Stage::Paused);
         let failing = self.events.iter().find(is_failing).filter(|_| event.stage != Stage::Dead);
@@ -128,23 +143,17 @@ impl<'a> KeyView<'a> {
 
     /// Whether handling this event calls the open run's function.
     fn wakes(self, event: &Unhandled, run: &Run) -> bool {
-        // An older dead letter belongs to a wait that is over.
-        let wait = run
-            .wait
-            .as_ref()
-            .filter(|it| event.stage != Stage::Dead || event.since_ms >= it.started_ms);
         match &event.role {
-            Role::Start => false,
+            Role::Start => is_awaited_signal(event, run),
             Role::Timer(timer) => {
                 self.runs.timers.iter().any(|it| it.is_same_as(timer))
                     && (timer.name == WAKE_TIMER
                         || cancels(&timer.name, &run.id, run.parent.as_deref()))
             }
-            Role::Answers => wait.is_some_and(|it| it.kind == Operation::Ask),
+            Role::Answers => waits_for(event, run).any(|it| it.kind == Operation::Ask),
             Role::Other { run_token } => {
-                wait.is_some_and(|it| {
-                    it.kind == Operation::Receive && it.types.contains(&event.kind)
-                }) && run_token.as_ref().is_none_or(|it| *it == token(&run.id))
+                is_awaited_signal(event, run)
+                    && run_token.as_ref().is_none_or(|it| *it == token(&run.id))
             }
         }
     }
@@ -159,6 +168,9 @@ impl RunView {
         self.info.error = Some(event.error.clone()).filter(|error| !error.is_empty());
         match event.stage {
             Stage::Deliverable | Stage::Unserved => {}
+            Stage::Retrying(_) if event.error.starts_with(DIVERGED_PREFIX) => {
+                self.info.status = RunStatus::Paused;
+            }
             Stage::Retrying(_) => self.info.status = RunStatus::Retrying,
             Stage::Paused => self.info.status = RunStatus::Paused,
             Stage::Dead => {
@@ -195,6 +207,28 @@ pub const fn operation_kind(operation: Operation) -> OperationKind {
         Operation::Sleep => OperationKind::Sleep,
         Operation::Receive => OperationKind::Receive,
         Operation::Ask => OperationKind::Ask,
+        Operation::Select => OperationKind::Select,
+    }
+}
+
+/// The run's waits that an event can end. An older dead letter belongs to a wait that is over.
+fn waits_for<'a>(event: &'a Unhandled, run: &'a Run) -> impl Iterator<Item = &'a Wait> {
+    run.awaited().filter(|it| event.stage != Stage::Dead || event.since_ms >= it.started_ms)
+}
+
+fn is_awaited_signal(event: &Unhandled, run: &Run) -> bool {
+    let receives = |it: &Wait| it.kind == Operation::Receive && it.types.contains(&event.kind);
+    (event.role != Role::Start || event.id != run.id) && waits_for(event, run).any(receives)
+}
+
+fn wait_info(wait: &Wait) -> RunWaitInfo {
+    RunWaitInfo {
+        name: wait.name.clone(),
+        kind: operation_kind(wait.kind),
+        started_ms: wait.started_ms,
+        until_ms: wait.until_ms,
+        types: wait.types.clone(),
+        service: wait.service.clone(),
     }
 }
 

@@ -1,13 +1,16 @@
-//! Deletes finished runs and old journals, in slices that fit an ack.
+//! The work that follows a run's end, in slices that fit an ack: cancelling its children, and deleting it.
 
 use tidings_core::worker_batches::entry_view::NameRange;
 use tidings_types::workflow::{
-    EXPIRY_TIMER, Expiry, Retention, Run, TOMBSTONE_KEPT_MS, journal_prefix, padded, token,
+    EXPIRY_TIMER, Expiry, Retention, Run, TOMBSTONE_KEPT_MS, UNRECEIVED_PREFIX, journal_prefix,
+    padded, token,
 };
 
+use crate::changes::Children;
 use crate::error::{Result, unreadable};
-use crate::runs::Runs;
-use crate::table::{EXPIRIES, FAILED, OTHER_RUNS, PAGES};
+use crate::journal::{Journal, read_value};
+use crate::runs::{CANCELLED_KEYS_MAX, Runs};
+use crate::table::{COUNTS, EXPIRIES, FAILED, OTHER_RUNS, PAGES};
 
 /// The entries that one event deletes.
 const SLICE_ENTRIES: usize = 500;
@@ -45,7 +48,7 @@ impl Runs<'_> {
             EXPIRIES.remove(&mut self.changes.entries, name);
         }
         let name = ExpiryName { due_ms, run_token: &token(&run.id), generation: run.generation };
-        EXPIRIES.insert(&mut self.changes.entries, name.text(), &expiry);
+        self.store_expiry(&name, expiry);
         self.fire_by(EXPIRY_TIMER, due_ms);
         Ok(())
     }
@@ -58,13 +61,24 @@ impl Runs<'_> {
         let mut expiries = EXPIRIES.cursor();
         while let Some((text, expiry)) = expiries.next(self.view()).await? {
             let name = ExpiryName::parse(&text)?;
-            if name.due_ms > now_ms || !self.delete(&name, expiry, &mut n_left).await? {
+            let is_done = match expiry {
+                _ if name.due_ms > now_ms => false,
+                Expiry::Children { n_cancelled } => {
+                    self.cancel_children(&name, n_cancelled).await?
+                }
+                _ => self.delete(&name, expiry, &mut n_left).await?,
+            };
+            if !is_done {
                 self.set_timer(EXPIRY_TIMER, Some(name.due_ms.max(now_ms)));
                 return Ok(());
             }
             if expiry == Expiry::Run {
                 tombstone = Some(ExpiryName { due_ms: tombstone_ms, ..name }.text());
             }
+        }
+        let mut counts = COUNTS.cursor_in(NameRange::with_prefix(UNRECEIVED_PREFIX.to_owned()));
+        while let Some((name, _)) = counts.next_entry(self.view()).await? {
+            COUNTS.remove(&mut self.changes.entries, name);
         }
         if let Some(name) = tombstone
             && self.has_signal_types()
@@ -89,6 +103,42 @@ impl Runs<'_> {
         // Even without its expiry, the run must go, or its start would return forever.
         OTHER_RUNS.remove(&mut self.changes.entries, run_token);
         Ok(())
+    }
+
+    /// Cancels the next slice of a finished run's children. Returns whether it was the last.
+    async fn cancel_children(&mut self, name: &ExpiryName<'_>, n_cancelled: usize) -> Result<bool> {
+        let end = n_cancelled + CANCELLED_KEYS_MAX;
+        let mut n_keys = 0;
+        if let Some(run) = self.other_run(name.run_token).await? {
+            for ask in Journal::read(self.view(), &run).await?.unanswered {
+                let (Some(service), Some(token), Some(keys)) = (ask.service, ask.token, ask.keys)
+                else {
+                    continue;
+                };
+                let json = read_value(self.view(), &run, keys).await?;
+                let all: Vec<String> =
+                    serde_json::from_str(&json).map_err(|error| unreadable(&ask.name, error))?;
+                let n_before = n_keys;
+                n_keys += all.len();
+                let keys = all
+                    .into_iter()
+                    .take(end - n_before)
+                    .skip(n_cancelled.saturating_sub(n_before))
+                    .collect();
+                self.changes.cancelled.push(Children { service, token, keys });
+                if n_keys > end {
+                    self.store_expiry(name, Expiry::Children { n_cancelled: end });
+                    return Ok(false);
+                }
+            }
+        }
+        EXPIRIES.remove(&mut self.changes.entries, name.text());
+        Ok(true)
+    }
+
+    fn store_expiry(&mut self, name: &ExpiryName<'_>, expiry: Expiry) {
+        let is_new_kind = matches!(expiry, Expiry::Children { .. });
+        EXPIRIES.insert_versioned(&mut self.changes.entries, name.text(), &expiry, is_new_kind);
     }
 
     /// Deletes an expiry and what it stands for. Returns `false` if that has more than `n_left` entries.

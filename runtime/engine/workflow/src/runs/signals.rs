@@ -2,16 +2,31 @@
 
 use tidings_types::layout::headers;
 use tidings_types::workflow::{
-    RUN_HEADER, Run, RunState, SIGNAL_BYTES_MAX, SIGNALS_MAX, SIGNALS_TIMER, Signal, token,
+    MOVED_SIGNALS_BYTES_MAX, RUN_HEADER, Run, RunState, SIGNAL_BYTES_MAX, SIGNALS_MAX,
+    SIGNALS_TIMER, Signal, UNRECEIVED_PREFIX, token,
 };
 
 use crate::changes::{ExpiredSignal, SLICE_BYTES};
 use crate::error::{EngineError, Result, unreadable};
-use crate::runs::Runs;
-use crate::table::{SIGNALS, json_text};
+use crate::journal::Journal;
+use crate::runs::{Runs, StartEvent};
+use crate::table::{COUNTS, SIGNALS, decode, json_text};
 
+/// Events of one key can share a transaction, so they take turns among this many entries to count their dropped signals.
+const COUNT_ENTRIES: u64 = 251;
 /// Bounds what an expired signal adds to an ack besides its payload.
 const EXPIRED_OVERHEAD_BYTES: usize = 5 << 10;
+
+/// What becomes of a buffered signal when its key's open run ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fate {
+    Stay,
+    /// It becomes a leftover for the queued runs.
+    PassOn,
+    /// It starts the next run.
+    Start,
+    Drop,
+}
 
 impl Runs<'_> {
     /// Buffers the handled signal for `run`, or for a run that has yet to start.
@@ -23,8 +38,41 @@ impl Runs<'_> {
             self.fire_by(SIGNALS_TIMER, expires_ms);
         }
         let place = SIGNALS.next_name(self.view()).await?;
-        SIGNALS.insert(&mut self.changes.entries, place, signal);
+        self.store_signal(place, signal);
         Ok(())
+    }
+
+    /// Whether a signal with this one's ID is buffered, or was received by its `run`.
+    pub(crate) async fn is_duplicate(&self, signal: &Signal, run: Option<&Run>) -> Result<bool> {
+        let hash = signal.hash();
+        if let Some(run) = run
+            && (run.earlier_signals.contains(&hash)
+                || Journal::read(self.view(), run).await?.signals.contains(&hash))
+        {
+            return Ok(true);
+        }
+        let id = json_text(&signal.id);
+        let mut buffer = SIGNALS.cursor();
+        while let Some((place, entry)) = buffer.next_entry(self.view()).await? {
+            // Searching is much cheaper than decoding.
+            if str::from_utf8(&entry.json).is_ok_and(|json| json.contains(&id)) {
+                let other: Signal = decode(&place, &entry)?;
+                if other.hash() == hash && other.run == signal.run {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Skips the handled signal, and counts it for operators.
+    pub(crate) fn drop_late(&mut self, signal: &Signal, cause: &str) {
+        let reason = format!("the signal arrived too late: {cause}");
+        match &signal.ticket {
+            Some(ticket) => self.fail(ticket, &reason),
+            None => self.changes.skip_reason = Some(reason),
+        }
+        self.count_unreceived();
     }
 
     pub(crate) async fn why_unbufferable(
@@ -52,28 +100,116 @@ impl Runs<'_> {
         Ok(None)
     }
 
-    /// Removes the signals that a finished run could have received, so that they never reach the next run.
-    pub(super) async fn drop_signals(&mut self, run: &Run, was_open: bool) -> Result {
-        let run_token = token(&run.id);
-        let mut signals = SIGNALS.cursor();
-        while let Some((place, signal)) = signals.next(self.view()).await? {
-            let is_its_own = match &signal.run {
-                Some(target) => *target == run_token,
-                None if !was_open => false,
-                None => signal.expires_ms.is_none() || self.may_receive(run, &signal),
+    /// Decides what becomes of the signals that the open run leaves at its end, including the `handled` one. Returns the
+    /// run that one of them starts.
+    pub(super) async fn pass_signals_on(
+        &mut self,
+        run: &mut Run,
+        queued: Option<&Run>,
+        mut handled: Option<Signal>,
+    ) -> Result<Option<Run>> {
+        let mut started = None;
+        let mut n_moved_bytes = 0;
+        let mut buffer = SIGNALS.cursor();
+        loop {
+            let (place, mut signal) = match buffer.next(self.view()).await? {
+                Some((place, signal)) => (Some(place), signal),
+                None => match handled.take() {
+                    Some(signal) => (None, signal),
+                    None => return Ok(started),
+                },
             };
-            if is_its_own {
-                SIGNALS.remove(&mut self.changes.entries, place);
-                self.fail_unreceived(&signal);
+            let mut fate = self.fate_of(&signal, run, queued);
+            if fate == Fate::Start && started.is_some() {
+                fate = Fate::Stay;
+            }
+            // The handled signal has yet to be stored.
+            if fate == Fate::PassOn || (fate == Fate::Stay && place.is_none()) {
+                n_moved_bytes += json_text(&signal).len();
+                if n_moved_bytes > MOVED_SIGNALS_BYTES_MAX {
+                    fate = Fate::Drop;
+                }
+            }
+            if fate == Fate::PassOn {
+                signal.left_ms = Some(self.cx.now_ms);
+                signal.expires_ms = None;
+            }
+            match (fate, place) {
+                (Fate::Stay, Some(_)) => {}
+                (Fate::Drop, place) => self.drop_unreceived(run, place, &signal),
+                (Fate::Start, place) => {
+                    self.remove_signal(place);
+                    started = self.run_of(signal);
+                }
+                (Fate::PassOn, Some(place)) => self.store_signal(place, &signal),
+                (Fate::Stay | Fate::PassOn, None) => {
+                    let place = SIGNALS.next_name(self.view()).await?;
+                    self.store_signal(place, &signal);
+                }
+            }
+        }
+    }
+
+    fn fate_of(&self, signal: &Signal, ended: &Run, queued: Option<&Run>) -> Fate {
+        if let Some(target) = &signal.run {
+            return if *target == token(&ended.id) { Fate::Drop } else { Fate::Stay };
+        }
+        if signal.expires_ms.is_some() && !self.may_receive(ended, signal) {
+            return Fate::Stay;
+        }
+        if signal.start.is_some() {
+            return if ended.state == RunState::Cancelled { Fate::Drop } else { Fate::Start };
+        }
+        match (queued, signal.left_ms) {
+            (Some(_), None) => Fate::PassOn,
+            (Some(next), Some(left_ms)) if next.started_ms <= left_ms => Fate::Stay,
+            _ => Fate::Drop,
+        }
+    }
+
+    /// The run that a signal starts, if its type is a start type.
+    fn run_of(&self, signal: Signal) -> Option<Run> {
+        let Signal { topic, id, event_type: kind, json, ticket, start, .. } = signal;
+        let run = self.new_run(StartEvent { topic, id, kind, json, starter: start? });
+        Some(Run { tickets: Vec::from_iter(ticket), ..run })
+    }
+
+    /// Drops the signals that were addressed to a queued run which has been cancelled.
+    pub(super) async fn drop_addressed(&mut self, run: &mut Run) -> Result {
+        let run_token = Some(token(&run.id));
+        let mut buffer = SIGNALS.cursor();
+        while let Some((place, signal)) = buffer.next(self.view()).await? {
+            if signal.run == run_token {
+                self.drop_unreceived(run, Some(place), &signal);
             }
         }
         Ok(())
     }
 
-    pub(crate) fn fail_unreceived(&mut self, signal: &Signal) {
+    fn drop_unreceived(&mut self, run: &mut Run, place: Option<String>, signal: &Signal) {
+        self.remove_signal(place);
         if let Some(ticket) = &signal.ticket {
             self.fail(ticket, "the run finished without receiving this signal");
         }
+        *run.n_unreceived.get_or_insert(0) += 1;
+        self.count_unreceived();
+    }
+
+    fn count_unreceived(&mut self) {
+        self.changes.n_unreceived += 1;
+        let name = format!("{UNRECEIVED_PREFIX}{}", self.cx.position.offset.get() % COUNT_ENTRIES);
+        COUNTS.insert(&mut self.changes.entries, name, &self.changes.n_unreceived);
+    }
+
+    fn remove_signal(&mut self, place: Option<String>) {
+        if let Some(place) = place {
+            SIGNALS.remove(&mut self.changes.entries, place);
+        }
+    }
+
+    fn store_signal(&mut self, place: String, signal: &Signal) {
+        let is_passed_on = signal.left_ms.is_some() || signal.start.is_some();
+        SIGNALS.insert_versioned(&mut self.changes.entries, place, signal, is_passed_on);
     }
 
     /// Dead-letters the early signals whose run has not started in time.

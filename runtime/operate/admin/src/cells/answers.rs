@@ -14,7 +14,7 @@ use crate::error::{EraseError, FindError, MoveError};
 use crate::rpcs::cells::{
     ApplyChange, CancelSelected, CellStatus, CheckRetirement, Erase, FlushLink, FlushTicketAnswers,
     HasMirrors, KeyError, ListHoldings, ListStates, ListTimers, Move, PendingErasures, ReadState,
-    RemoveState, ResumeRun, Retire, RunSchedule, Seek, SetState, ShowRun,
+    RemoveState, RestartRun, ResumeRun, Retire, RunSchedule, Seek, SetState, ShowRun,
 };
 
 /// How long an RPC waits for the broker to confirm the events of this cell.
@@ -47,6 +47,9 @@ impl Cells<'_> {
             reply.encode(&self.as_owner(None, work).await?)
         } else if let Some((ResumeRun { group, selector, audit }, reply)) = request.parse() {
             let work = Box::pin(self.admin.runs().resume_here(&group, &selector));
+            reply.encode(&self.as_owner(audit, work).await?)
+        } else if let Some((RestartRun { group, request, audit }, reply)) = request.parse() {
+            let work = Box::pin(self.admin.runs().restart_here(&group, &request));
             reply.encode(&self.as_owner(audit, work).await?)
         } else if let Some((RunSchedule { name, audit }, reply)) = request.parse() {
             let work = self.admin.schedules().run_here(&name);

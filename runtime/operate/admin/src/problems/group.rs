@@ -13,6 +13,8 @@ use tidings_types::limits::GROUP_SUBSCRIPTIONS_MAX;
 
 use crate::problems::advice::Advice;
 use crate::problems::requests::is_nearly_full;
+use tidings_types::workflow::DIVERGED_PREFIX;
+
 use crate::problems::text::{count, quoted};
 
 /// Consecutive failed first attempts after which a group is failing, even if no single event type has
@@ -322,6 +324,17 @@ impl GroupProblems<'_> {
         let ServiceInfo { name, base_service: service, keyed_state, .. } = self.group;
         let UnreadableStateInfo { keys, key, event, error } =
             keyed_state.as_ref()?.unreadable.as_ref()?;
+        if error.starts_with(DIVERGED_PREFIX) {
+            let detail = format!(
+                "At least {}, for example with {event}. Nothing has run twice, and other keys are not affected. The \
+                 runs resume by themselves once an instance has code that fits them.",
+                count(*keys, "run is paused", "runs are paused"),
+            );
+            let title = format!("{service}'s code does not fit some workflow runs");
+            let problem = self.problem(Severity::Error, ProblemKind::DivergedRuns, title, detail);
+            let command = format!("tidings workflow ls {name} --status paused");
+            return Some(ProblemInfo { error: Some(error.clone()), command, ..problem });
+        }
         let detail = format!(
             "At least {}, for example {} with {event}. Nothing is lost, and other keys are not affected. Deploy a \
              version that can read the state. If only these states are wrong, keep a copy and repair them: `tidings \

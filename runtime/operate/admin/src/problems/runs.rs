@@ -1,9 +1,11 @@
-//! The problems of workflows: failed runs, and runs that wait for each other.
+//! The problems of workflows: failed runs, dropped signals, and runs that wait for each other.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidings_api::{ProblemInfo, ProblemKind, ServiceInfo, Severity, printable, shell_quote};
+use tidings_api::{
+    ProblemInfo, ProblemKind, ServiceInfo, Severity, UnreceivedSignalsInfo, printable, shell_quote,
+};
 
 use crate::problems::text::{count, problem, quoted};
 
@@ -32,11 +34,29 @@ pub(crate) fn failed_runs(service: &ServiceInfo) -> Option<ProblemInfo> {
     let name = &service.name;
     let title = format!("{name}: {} recently", count(n_failed, "run failed", "runs failed"));
     Some(ProblemInfo {
-        detail: "A failed workflow run is not retried. Its timeline shows the error and any compensation.".to_owned(),
+        detail: "A failed workflow run is not retried. Its timeline shows the error and any compensation, and `tidings \
+                 workflow restart` starts it again, which also takes it off this list.".to_owned(),
         base_service: Some(service.base_service.clone()),
         service: Some(name.clone()),
         command: format!("tidings workflow ls {name} --status failed"),
         ..problem(Severity::Notice, ProblemKind::FailedRuns, title)
+    })
+}
+
+pub(crate) fn unreceived_signals(service: &ServiceInfo) -> Option<ProblemInfo> {
+    let UnreceivedSignalsInfo { signals, last_event } = service.unreceived_signals.as_ref()?;
+    let name = &service.name;
+    let title =
+        format!("{name}: {} no run recently", count(*signals, "signal reached", "signals reached"));
+    Some(ProblemInfo {
+        detail: format!(
+            "Each arrived after its run had finished, or its run ended without receiving it. That is harmless for a \
+             double click. The latest was dropped while {name} handled {last_event}, whose key names the run."
+        ),
+        base_service: Some(service.base_service.clone()),
+        service: Some(name.clone()),
+        command: format!("tidings event show {last_event}"),
+        ..problem(Severity::Notice, ProblemKind::UnreceivedSignals, title)
     })
 }
 

@@ -9,7 +9,8 @@ use tidings_actors::error::CommandError;
 use tidings_actors::messages::rpc::rpc;
 use tidings_api::{
     AuditRecord, CellStatusInfo, EraseInfo, EraseRequest, ErasureList, KeyStateInfo, MoveInfo,
-    ResumedRunInfo, RunDetail, RunSelector, ScheduleInfo, SeekInfo, StateEditInfo, TimerInfo,
+    RestartRunRequest, RestartedRunInfo, ResumedRunInfo, RunDetail, RunSelector, ScheduleInfo,
+    SeekInfo, StateEditInfo, TimerInfo,
 };
 use tidings_cells::moves::Choice;
 use tidings_node::handle::cell_pages::CellPage;
@@ -104,6 +105,15 @@ pub(crate) struct ResumeRun {
     pub(crate) audit: Option<AuditRecord>,
 }
 rpc!(ResumeRun, "resume_run", Result<ResumedRunInfo, StateError>);
+
+/// Restarts a finished workflow run.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RestartRun {
+    pub(crate) group: GroupName,
+    pub(crate) request: RestartRunRequest,
+    pub(crate) audit: Option<AuditRecord>,
+}
+rpc!(RestartRun, "restart_run", Result<RestartedRunInfo, StateError>);
 
 /// Publishes a cron tick now.
 #[derive(Serialize, Deserialize)]

@@ -67,7 +67,9 @@ async fn search(admin: &Admin, names: Vec<GroupName>) -> Result<Option<ProblemIn
             for key in asks.by_key(group, &KeyRange::ALL, KEYS_MAX).keys() {
                 let store = KeyStore { store, group, key };
                 let Some(run) = store.runs(None)?.open else { continue };
-                let Some(token) = run.wait.and_then(|wait| wait.token) else { continue };
+                // A run with several branches may still go on through another one.
+                let only_wait = run.wait.filter(|_| run.other_waits.is_empty());
+                let Some(token) = only_wait.and_then(|wait| wait.token) else { continue };
                 let mut askers = Vec::from_iter(run.parent);
                 let mut n_read = 0;
                 store.scan(QUEUE_MAP, "", "", &mut |_, queued: QueuedRun| {

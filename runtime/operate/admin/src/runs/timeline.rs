@@ -6,14 +6,15 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::value::RawValue;
 use tidings_api::{
-    BufferedSignalInfo, OperationInfo, OperationKind, OperationState, RunDetail, RunStatus,
-    StepInfo,
+    AnswerOutcome, BufferedSignalInfo, OperationInfo, OperationKind, OperationState, RunDetail,
+    RunStatus, StepInfo,
 };
 use tidings_node::error::ReadError;
 use tidings_node::runs::status::operation_kind;
 use tidings_node::runs::stored::KeyStore;
 use tidings_types::workflow::{
-    JOURNAL_MAP, Operation, Outcome, Record, Run, SIGNALS_MAP, Signal, Value, journal_prefix,
+    AskResult, JOURNAL_MAP, Operation, Outcome, Record, Run, SIGNALS_MAP, Signal, Value, Wait,
+    journal_prefix,
 };
 
 use crate::admin::unreadable;
@@ -91,6 +92,8 @@ pub(super) fn add_stored(
     let prefix = journal_prefix(&detail.token, run.generation);
     detail.generation = run.generation;
     detail.result = run.result;
+    detail.restarted_as = run.restarted_as;
+    detail.unreceived_signals = run.n_unreceived.unwrap_or(0);
     if size_of_value(&run.input) <= VALUE_BYTES_MAX {
         detail.input = load(store, &prefix, run.input)?;
     }
@@ -115,24 +118,61 @@ pub(super) fn add_stored(
     }
     timeline.reverse();
     timeline.sort_by_key(|operation| operation.started_ms);
-    if let Some(wait) = run.wait {
+    for ask in run.losing_asks {
+        timeline.push(open_wait(ask, OperationState::Running, detail.now_ms));
+    }
+    // Which of several branches a signal has ended is known only once the function has run.
+    let mut signal = signal.filter(|_| run.other_waits.is_empty());
+    for wait in run.wait.into_iter().chain(run.other_waits) {
         let (state, end_ms) = match run.finished_ms {
             Some(finished_ms) => (OperationState::Cancelled, finished_ms),
             None if detail.run.wait.is_some() => (OperationState::Waiting, detail.now_ms),
             None => (OperationState::Woken, detail.run.since_ms),
         };
-        timeline.push(OperationInfo {
-            name: wait.name,
-            kind: operation_kind(wait.kind),
-            state,
-            started_ms: wait.started_ms,
-            duration_ms: end_ms.saturating_sub(wait.started_ms),
-            value: signal,
-            ..OperationInfo::default()
-        });
+        timeline.push(OperationInfo { value: signal.take(), ..open_wait(wait, state, end_ms) });
     }
     detail.timeline.splice(..0, timeline);
     Ok(())
+}
+
+fn open_wait(wait: Wait, state: OperationState, end_ms: u64) -> OperationInfo {
+    OperationInfo {
+        name: wait.name,
+        kind: operation_kind(wait.kind),
+        state,
+        started_ms: wait.started_ms,
+        duration_ms: end_ms.saturating_sub(wait.started_ms),
+        ..OperationInfo::default()
+    }
+}
+
+/// A record without its value.
+pub(super) fn outline(record: &Record) -> OperationInfo {
+    OperationInfo {
+        name: record.name.clone(),
+        kind: operation_kind(record.kind),
+        state: match record.outcome {
+            Outcome::Succeeded => OperationState::Succeeded,
+            Outcome::Failed if is_called_off(record) => OperationState::Cancelled,
+            Outcome::Failed => OperationState::Failed,
+            Outcome::TimedOut => OperationState::TimedOut,
+            Outcome::Cancelled => OperationState::Cancelled,
+        },
+        started_ms: record.started_ms,
+        duration_ms: record.duration_ms,
+        event_type: record.event_type.clone(),
+        outcome_unknown: record.outcome_unknown,
+        ..OperationInfo::default()
+    }
+}
+
+/// Whether a failed record is that of a race's loser, or of an ask whose requests were all cancelled.
+fn is_called_off(record: &Record) -> bool {
+    let (Operation::Ask, Some(Value::Json(json))) = (record.kind, &record.value) else {
+        return record.is_abandoned();
+    };
+    let is_cancelled = |it: &AskResult| it.outcome == AnswerOutcome::Cancelled.as_str();
+    serde_json::from_str::<Vec<AskResult>>(json).is_ok_and(|all| all.iter().all(is_cancelled))
 }
 
 fn operation(
@@ -141,21 +181,7 @@ fn operation(
     record: Record,
     free_bytes: &mut usize,
 ) -> Result<OperationInfo, ReadError> {
-    let mut info = OperationInfo {
-        name: record.name,
-        kind: operation_kind(record.kind),
-        state: match record.outcome {
-            Outcome::Succeeded => OperationState::Succeeded,
-            Outcome::Failed => OperationState::Failed,
-            Outcome::TimedOut => OperationState::TimedOut,
-            Outcome::Cancelled => OperationState::Cancelled,
-        },
-        started_ms: record.started_ms,
-        duration_ms: record.duration_ms,
-        event_type: record.event_type,
-        outcome_unknown: record.outcome_unknown,
-        ..OperationInfo::default()
-    };
+    let mut info = outline(&record);
     let Some(value) = record.value else { return Ok(info) };
     let n_bytes = size_of_value(&value);
     if n_bytes <= *free_bytes {
@@ -170,7 +196,7 @@ fn operation(
     Ok(info)
 }
 
-const fn size_of_value(value: &Value) -> usize {
+pub(super) const fn size_of_value(value: &Value) -> usize {
     match value {
         Value::Json(text) => text.len(),
         Value::Chunks { bytes, .. } => *bytes,

@@ -31,6 +31,8 @@ pub(crate) async fn cancel(api: Api, call: Call<CancelEvents>) -> ApiResult<Canc
     let is_forced = body.force.unwrap_or(false);
     let target = target(body)?;
     let is_operator = match identity.role() {
+        // Only a handler spares its own event. Its rights must not depend on whether it has a credential.
+        _ if except.is_some() => false,
         Role::Admin => true,
         Role::Team => {
             caller.check(api.handle(), Action::Consume(name.clone(), Vec::new())).await.is_ok()

@@ -16,8 +16,8 @@ use tidings_api::{
 use tidings_node::credentials::quotas::Reservation;
 use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::{
-    Consumer, Grant, GrantGuard, Hosting, LeaseCall, LeaseError, LeasedEvent, Notifier, Pulse,
-    Subscription, Token,
+    Consumer, Grant, GrantGuard, Hosting, LeaseCall, LeaseError, LeasedEvent, Notifier, Plan,
+    Pulse, Subscription, Token,
 };
 use tidings_types::key::UncheckedKey;
 use tidings_types::layout::reply::{asked_name, caller_of, ticket_of};
@@ -26,7 +26,7 @@ use tidings_types::name::GroupName;
 use tidings_types::offset::TopicOffset;
 use tidings_types::quota::Quota;
 use tidings_types::seam::millis;
-use tidings_types::workflow::is_cancellation;
+use tidings_types::workflow::is_run_command;
 
 use crate::api::answers::FirstPages;
 use crate::api::open_runs::OpenRuns;
@@ -231,9 +231,14 @@ impl CheckedRequest {
             events: events
                 .iter()
                 .enumerate()
-                .map(|(idx, event)| LeasedEventInfo {
-                    activation: activations.take(idx),
-                    ..describe(event, consumer, node, pages.take(idx), runs.take(idx))
+                .map(|(idx, event)| {
+                    let mut info = describe(event, consumer, node, pages.take(idx), runs.take(idx));
+                    info.activation = activations.take(idx);
+                    // No client needs it, and a timer's 64-bit token makes JavaScript parse the whole lease slowly.
+                    if event.is_routed && Plan::is_fired(event.delivery.event.kind()) {
+                        info.event.data = None;
+                    }
+                    info
                 })
                 .collect(),
             fenced: fenced.iter().map(Token::to_string).collect(),
@@ -264,7 +269,7 @@ fn describe<'a>(
             .timers
             .iter()
             .map(|it| &it.name)
-            .filter(|it| is_cancellation(it))
+            .filter(|it| is_run_command(it))
             .cloned()
             .collect(),
     };

@@ -25,10 +25,11 @@ use tidings_node::http_consumers::{
 use tidings_types::layout::entries::MapEntry;
 use tidings_types::limits::KEY_TIMERS_MAX;
 use tidings_types::stack_trace::StackTrace;
+use tidings_types::step::Step;
 use tidings_types::workflow::{WORKFLOW_TIMER_TYPE, is_reserved};
 
 use crate::api::service_call::{Found, ServiceCall};
-use crate::api::workflows::Host;
+use crate::api::workflows::{Host, LastSteps};
 use crate::api::{Api, ApiResult, Call, ok};
 use crate::caller::Caller;
 use crate::consumer::{check_mistakes, within, wrong};
@@ -44,6 +45,8 @@ struct Checked<'a> {
     event: &'a LeasedEvent,
     body: ReportedOutcome,
     effects: Result<Effects, Problem>,
+    /// A workflow's step that the client has not recorded.
+    last_step: Option<Step>,
 }
 
 pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<ReportResultInfo> {
@@ -101,7 +104,14 @@ async fn apply_here(
     let mut refused = Vec::new();
     let mut unreached = Vec::new();
     let now_ms = api.handle().wall_ms();
-    for Checked { idx, event, mut body, effects } in checked {
+    let mut last_steps = LastSteps::default();
+    for Checked { idx, event, mut body, effects, last_step } in checked {
+        let run_entry = match &effects {
+            Ok(Effects::Emitted(_, Some(changes))) if last_step.is_some() => {
+                LastSteps::run_entry(&body, changes, event)
+            }
+            _ => None,
+        };
         let names = mem::take(&mut body.unreached_steps);
         if event.delivery.has_steps() && (body.steps_unopened || !names.is_empty()) {
             unreached.push((event, names));
@@ -123,6 +133,7 @@ async fn apply_here(
                         let mut ack = ack(body, sections, now_ms);
                         if let Some(changes) = changes {
                             ack.edits.extend(changes.entries, changes.timers);
+                            ack.skip_reason = changes.skip_reason;
                         }
                         Outcome::Ack(ack)
                     }
@@ -133,9 +144,16 @@ async fn apply_here(
             Err(problem) if is_unstorable(&problem) => Outcome::Unstorable(refuse(problem)),
             Err(problem) => Outcome::Retry(refuse(problem)),
         };
+        match (last_step, run_entry.filter(|_| matches!(outcome, Outcome::Ack(_)))) {
+            (None, _) => {}
+            (Some(_), Some(entry)) => last_steps.ride(api.handle(), attempts, entry),
+            (Some(step), None) => last_steps.record(idx, step),
+        }
         outcomes.push(EventOutcome { idx, outcome, duration, trace });
     }
+    last_steps.record_others(attempts, caller).await?;
     let Receipt { cancelled, fenced } = attempts.report(outcomes, running, caller.secret())?;
+    last_steps.wait_for_acks(api.handle()).await?;
     for (event, names) in unreached {
         let event = format!("{}@{}", event.topic, event.delivery.position());
         note_unreached(api.handle(), group.as_str(), &event, &names);
@@ -179,7 +197,9 @@ async fn check_report<'a>(
     for (idx, mut body) in outcomes.into_iter().enumerate() {
         let Some(event) = attempts.event(idx) else { continue };
         let call = HandlerCall { node: api.handle(), caller, consumer, cause: event };
-        let effects = check_outcome(&mut body, Host { api, attempts, idx, call }).await;
+        let mut last_step = None;
+        let effects =
+            check_outcome(&mut body, &mut last_step, Host { api, attempts, idx, call }).await;
         match &effects {
             Ok(Effects::Emitted(emitted, _)) => n_bytes += emitted.n_bytes(),
             Ok(_) => {}
@@ -191,7 +211,7 @@ async fn check_report<'a>(
                 "the emitted events exceed {REPORT_EMITTED_BYTES_MAX} bytes; send several reports"
             )));
         }
-        checked.push(Checked { idx, event, body, effects });
+        checked.push(Checked { idx, event, body, effects, last_step });
     }
     Ok(checked)
 }
@@ -214,12 +234,16 @@ fn is_unstorable(problem: &Problem) -> bool {
 }
 
 /// Checks one outcome, and encodes its emitted events, its asks and its replies.
-async fn check_outcome(body: &mut ReportedOutcome, host: Host<'_>) -> Result<Effects, Problem> {
+async fn check_outcome(
+    body: &mut ReportedOutcome,
+    last_step: &mut Option<Step>,
+    host: Host<'_>,
+) -> Result<Effects, Problem> {
     let call = host.call;
     check_fields(body, call.consumer, call.cause)?;
     // Boxed, so that the future of a plain ack stays small.
     if call.cause.is_routed && body.outcome == OutcomeKind::Ack {
-        return Box::pin(host.finish(body)).await;
+        return Box::pin(host.finish(body, last_step)).await;
     }
     if !body.has_effects() {
         return Ok(Effects::None);
@@ -308,6 +332,10 @@ fn check_fields(
             !plan.workflow_specs.is_empty() && changed_names.any(|name| is_reserved(name)),
             "map and timer names that start with `tidings.` are reserved for workflows",
         ),
+        (
+            body.outcome == OutcomeKind::Diverged && !event.is_routed,
+            "only an activation can diverge",
+        ),
         (body.turn.is_some() && !event.is_routed, "only an activation can have a turn"),
         (
             // Nothing else would wake the run.
@@ -347,6 +375,7 @@ fn outcome(mut body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Outco
         (OutcomeKind::StepFailed, _) => Outcome::StepFailed(error()),
         (OutcomeKind::Unstorable, _) => Outcome::Unstorable(error()),
         (OutcomeKind::UnreadableState, _) => Outcome::UnreadableState(error()),
+        (OutcomeKind::Diverged, _) => Outcome::Diverged(error()),
         (OutcomeKind::Unavailable, _) => Outcome::Unavailable(error()),
         (OutcomeKind::NoCapacity, _) => Outcome::WaitForCapacity(error()),
         (OutcomeKind::Release, _) => Outcome::Release,
@@ -385,5 +414,5 @@ fn ack(body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Ack {
         }
     }
     let state = if body.state_is_null { Some("null".into()) } else { body.state.map(into_bytes) };
-    Ack { emitted, state, edits }
+    Ack { emitted, state, edits, skip_reason: None }
 }

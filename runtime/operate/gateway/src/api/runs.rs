@@ -4,16 +4,17 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tidings_actors::cluster::{RunLookupError, RunQuery};
 use tidings_admin::{RunCursor, RunFilter};
-use tidings_api::routes::{ListRuns, ResumeRun, ShowRun, WaitForRun};
+use tidings_api::routes::{ListRuns, RestartRun, ResumeRun, ShowRun, WaitForRun};
 use tidings_api::{
-    ResumedRunInfo, RunDetail, RunPage, RunPageQuery, RunResultInfo, RunResultQuery, RunSelector,
-    RunStatus, error_codes,
+    RestartRunRequest, RestartedRunInfo, ResumedRunInfo, RunDetail, RunPage, RunPageQuery,
+    RunResultInfo, RunResultQuery, RunSelector, RunStatus, error_codes,
 };
 use tidings_core::error::PublishError;
 use tidings_types::codec;
 use tidings_types::quota::Quota;
 
 use crate::api::{Api, ApiResult, Call, ok, ok_cleared, ok_for};
+use crate::consumer::wrong;
 use crate::limits::{PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX, REPLY_WAIT_MS_MAX, WAITING_REQUESTS_MAX};
 use crate::params::{group, page_limit};
 use crate::problem::Problem;
@@ -44,6 +45,17 @@ pub(crate) async fn resume(api: Api, call: Call<ResumeRun>) -> ApiResult<Resumed
     let audit = call.request.audit();
     let selector: RunSelector = api.read_json(call.request).await?;
     ok(&api.admin().runs().resume(&name, selector, audit).await?)
+}
+
+pub(crate) async fn restart(api: Api, call: Call<RestartRun>) -> ApiResult<RestartedRunInfo> {
+    let name = group(call.path.service)?;
+    let audit = call.request.audit();
+    let request: RestartRunRequest = api.read_json(call.request).await?;
+    let points = [request.from.is_some(), request.from_start, request.from_end];
+    if points.into_iter().filter(|&is_given| is_given).count() != 1 {
+        return Err(wrong("specify exactly one of from, from_start and from_end"));
+    }
+    ok(&api.admin().runs().restart(&name, request, audit).await?)
 }
 
 pub(crate) async fn result(api: Api, call: Call<WaitForRun>) -> ApiResult<RunResultInfo> {

@@ -57,7 +57,7 @@ pub(crate) async fn record_step(api: &Api, call: &ServiceCall) -> ApiResult<Reco
         Found::Here(attempts) => attempts,
         Found::Forwarded(reply) => return Ok(reply),
     };
-    let earlier = attempts.record_step(step, call.caller.secret()).await?;
+    let earlier = attempts.record_step(0, step, call.caller.secret()).await?;
     ok_cleared(clearance, &RecordedStepInfo { step: earlier.as_ref().map(StepInfo::new) })
 }
 
@@ -68,6 +68,10 @@ pub(crate) fn parse_step(step: NewStep) -> Result<Step, Problem> {
     if step.after_failure && state != Some(StepState::Running) {
         return Err(wrong("only a running step can have after_failure"));
     }
+    if step.abandoned && (state.is_some() || result.is_some() || error.is_some()) {
+        return Err(wrong("an abandoned step cannot have a state, a result or an error"));
+    }
+    let is_abandoned = step.abandoned;
     let result = match (state, result, error) {
         (_, Some(_), Some(_)) => return Err(wrong("a step cannot have both result and error")),
         (None | Some(StepState::Succeeded), json, None) => {
@@ -94,7 +98,11 @@ pub(crate) fn parse_step(step: NewStep) -> Result<Step, Problem> {
         is_handled: false,
     };
     let input_hash = input_hash.as_deref().map(parse_hash).transpose()?;
-    Ok(Step { name, input_hash, result, started_ms, duration_ms, attempt: 0, history })
+    let mut step = Step { name, input_hash, result, started_ms, duration_ms, attempt: 0, history };
+    if is_abandoned {
+        step.abandon();
+    }
+    Ok(step)
 }
 
 fn parse_hash(text: &str) -> Result<u64, Problem> {
@@ -128,6 +136,7 @@ mod tests {
             r#""result": 1, "state": "running""#,
             r#""state": "retrying""#,
             r#""state": "asleep""#,
+            r#""result": 1, "abandoned": true"#,
             r#""result": 1, "after_failure": true"#,
             r#""result": 1, "input_hash": "ff""#,
             r#""result": 1, "input_hash": "+0000000000000ff""#,

@@ -5,15 +5,17 @@
 //!   report   route again, and apply the turn ──▶ the changes join the ack
 //! ```
 //!
-//! The node keeps nothing in between. A start or a signal goes to the client even without an activation, because only
+//! The node keeps only a copy of the open run in between. A start or a signal goes to the client even without an activation, because only
 //! the client can tell whether it decodes, and whether a bridge has guessed its key correctly.
 
+mod last_steps;
 mod reader;
 mod wire;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use tidings_actors::service::asks::ticket_within;
 use tidings_actors::service::row_edits::take_fired;
 use tidings_api::routes::ReadActivation;
@@ -33,6 +35,7 @@ use tidings_workflow::{
 };
 use tokio::time::{Instant, timeout};
 
+pub(super) use self::last_steps::LastSteps;
 use self::reader::KeyReader;
 use self::wire::{
     PagePlace, ParsedTurn, activation_bytes, activation_info, page_of_records, page_of_signals,
@@ -44,7 +47,8 @@ use crate::consumer::wrong;
 use crate::emit::{Effects, Emitted, HandlerCall};
 use crate::limits::{
     ACTIVATION_FIRST_PAGE_BYTES, ACTIVATION_PAGE_BYTES, CHECK_TIMEOUT, COMMAND_BYTES_MAX,
-    LEASE_ACTIVATIONS_BYTES_MAX, LEASE_ROUTING_TIMEOUT,
+    LEASE_ACTIVATIONS_BYTES_MAX, LEASE_OPENING_TIMEOUT, LEASE_ROUTED_AT_ONCE,
+    LEASE_ROUTING_TIMEOUT,
 };
 use crate::problem::Problem;
 
@@ -137,23 +141,26 @@ impl Activations {
         let mut infos = BTreeMap::new();
         let mut outcomes = Vec::new();
         let mut delivered = Vec::new();
+        let mut routed = Vec::new().into_iter();
         for (idx, event) in events.drain(..).enumerate() {
-            let has_capacity =
-                memory.n_bytes() < LEASE_ACTIVATIONS_BYTES_MAX && Instant::now() < deadline;
-            let routing = match Host::new(api, call, &attempts, idx) {
-                _ if !event.is_routed => Routing::Deliver(None),
-                Some(host) if has_capacity => {
-                    let routing = timeout(CHECK_TIMEOUT, host.route_for_lease()).await;
-                    routing.unwrap_or_else(|_| {
-                        let reason =
-                            format!("the key's runs were not read within {CHECK_TIMEOUT:?}");
-                        Routing::Settle(Outcome::Unavailable(reason))
-                    })
+            if idx % LEASE_ROUTED_AT_ONCE == 0 {
+                let has_capacity =
+                    memory.n_bytes() < LEASE_ACTIVATIONS_BYTES_MAX && Instant::now() < deadline;
+                let mut routings = Vec::new();
+                for idx in (idx..tokens.len()).take(LEASE_ROUTED_AT_ONCE) {
+                    let host = Host::new(api, call, &attempts, idx);
+                    routings.push(route_in_time(
+                        host.filter(|it| has_capacity && it.call.cause.is_routed),
+                    ));
                 }
-                _ => Routing::Settle(Outcome::Release),
-            };
-            let outcome = match routing {
+                routed = join_all(routings).await.into_iter();
+            }
+            let outcome = match routed.next().expect("each event is routed with its chunk") {
+                _ if !event.is_routed => None,
                 Routing::Deliver(None) => None,
+                Routing::Deliver(Some(_)) if memory.n_bytes() >= LEASE_ACTIVATIONS_BYTES_MAX => {
+                    Some(Outcome::Release)
+                }
                 Routing::Deliver(Some(info)) => match memory.grow(activation_bytes(&info)) {
                     Ok(()) => {
                         infos.insert(delivered.len(), info);
@@ -199,12 +206,15 @@ impl<'a> Host<'a> {
     }
 
     async fn route_for_lease(self) -> Routing {
-        let hosted = self.hosted(None);
+        let hosted = self.hosted();
         let cx = hosted.context();
         let is_published = !Plan::is_fired(cx.event.kind());
         match route(cx).await {
             Ok(Routed::Activate(activation)) => match first_pages(&activation, cx).await {
-                Ok(info) => Routing::Deliver(Some(Box::new(info))),
+                Ok(info) => {
+                    let steps_opened = self.open_empty_steps().await;
+                    Routing::Deliver(Some(Box::new(ActivationInfo { steps_opened, ..info })))
+                }
                 Err(error) => Routing::Settle(outcome_of(error)),
             },
             Ok(Routed::Done(_)) if is_published => Routing::Deliver(None),
@@ -217,15 +227,27 @@ impl<'a> Host<'a> {
         }
     }
 
+    /// Opens the event's steps for the client, which waits for its key's earlier events. Returns whether there are none.
+    async fn open_empty_steps(self) -> bool {
+        if self.call.cause.delivery.has_steps() {
+            return false;
+        }
+        let opened = timeout(LEASE_OPENING_TIMEOUT, self.attempts.read_steps(self.idx, 0)).await;
+        matches!(opened, Ok(Ok(page)) if page.steps.is_empty())
+    }
+
     /// The outcome of a timer or of answers that no function needs.
     async fn ack_alone(self, changes: Changes) -> Outcome {
         let HandlerCall { caller, consumer, cause, .. } = self.call;
         let mut emitted = Emitted::default();
-        if let Err(problem) = emitted.add_changes(&changes, None, self.call).await {
+        if let Err(problem) = emitted.add_changes(&changes, BTreeMap::new(), self.call).await {
             return Outcome::Retry(problem.detail().to_owned());
         }
         if let Some(checkpoint) = self.checkpoint(&changes, emitted.n_bytes()) {
             return checkpoint;
+        }
+        if let Err(outage) = self.cancel_children(&changes).await {
+            return outage;
         }
         match emitted.seal(&consumer.group, cause, self.api.publisher(), caller).await {
             Ok(emitted) => {
@@ -237,23 +259,31 @@ impl<'a> Host<'a> {
         }
     }
 
-    /// Completes the client's ack, and takes its turn.
-    pub(super) async fn finish(self, ack: &mut ReportedOutcome) -> Result<Effects, Problem> {
+    /// Completes the client's ack. It takes the turn, and moves a step that is not recorded into `last_step`.
+    pub(super) async fn finish(
+        self,
+        ack: &mut ReportedOutcome,
+        last_step: &mut Option<Step>,
+    ) -> Result<Effects, Problem> {
         let replaced = |outcome| Ok(Effects::Replaced(Box::new(outcome)));
-        let (turn, steps, ask) = match ack.turn.take() {
+        let (turn, asks, onces) = match ack.turn.take() {
             Some(body) => {
-                let ParsedTurn { turn, steps, ask } = ParsedTurn::new(*body)?;
-                (Some(turn), steps, ask)
+                let parsed = ParsedTurn::new(*body)?;
+                *last_step = parsed.last_step;
+                (Some(parsed.turn), parsed.asks, parsed.onces)
             }
-            None => (None, None, None),
+            None => (None, BTreeMap::new(), Vec::new()),
         };
-        let hosted = self.hosted(steps);
+        let hosted = self.hosted();
         let cx = hosted.context();
+        let mut id_prefix = String::new();
         let changes = match (route(cx).await, turn) {
             (Ok(Routed::Activate(activation)), Some(turn)) => {
                 let run = activation.run().to_string();
-                activation.finish(cx, turn).await.map_err(|error| match error {
+                id_prefix = activation.run().id_prefix();
+                Box::pin(activation.finish(cx, turn)).await.map_err(|error| match error {
                     EngineError::Pause(rule) => EngineError::Pause(format!("{run}: {rule}")),
+                    EngineError::Diverged(how) => EngineError::Diverged(format!("{run}: {how}")),
                     other => other,
                 })
             }
@@ -270,24 +300,26 @@ impl<'a> Host<'a> {
             Ok(changes) => changes,
             Err(error) => return replaced(outcome_of(error)),
         };
-        if changes.ask_token.is_some() && ask.is_none() {
-            return Err(wrong("a new ask needs its requests"));
-        }
-        let mut emitted = Emitted::of(ack, self.call).await?;
-        emitted.add_changes(&changes, ask, self.call).await?;
+        let mut emitted = Emitted::of_turn(ack, id_prefix, &onces, self.call).await?;
+        emitted.add_changes(&changes, asks, self.call).await?;
         let n_own_bytes = own_bytes(ack, cx.event.key());
         if let Some(checkpoint) = self.checkpoint(&changes, emitted.n_bytes() + n_own_bytes) {
             return replaced(checkpoint);
         }
-        if let Some(Children { service, token, keys }) = &changes.cancelled {
-            let HandlerCall { node, caller, .. } = self.call;
-            if let Err(outage) =
-                node.cancel_children(service, token, keys, caller.credential()).await
-            {
-                return replaced(Outcome::Unavailable(outage.to_string()));
-            }
+        if let Err(outage) = self.cancel_children(&changes).await {
+            return replaced(outage);
         }
         Ok(Effects::Emitted(Box::new(emitted), Some(Box::new(changes))))
+    }
+
+    /// The error is the outcome that replaces the ack.
+    async fn cancel_children(self, changes: &Changes) -> Result<(), Outcome> {
+        let HandlerCall { node, caller, .. } = self.call;
+        for Children { service, token, keys } in &changes.cancelled {
+            let cancelled = node.cancel_children(service, token, keys, caller.credential()).await;
+            cancelled.map_err(|outage| Outcome::Unavailable(outage.to_string()))?;
+        }
+        Ok(())
     }
 
     async fn read_page(self, place: PagePlace) -> Result<ActivationPage, Problem> {
@@ -297,7 +329,7 @@ impl<'a> Host<'a> {
         }
         let unavailable =
             |error: EngineError| Problem::new(error_codes::NOT_PROPOSED, error.to_string());
-        let hosted = self.hosted(None);
+        let hosted = self.hosted();
         let cx = hosted.context();
         let Routed::Activate(activation) = route(cx).await.map_err(unavailable)? else {
             return Err(no_activation());
@@ -307,7 +339,9 @@ impl<'a> Host<'a> {
                 activation.records(cx, from, ACTIVATION_PAGE_BYTES).await.and_then(page_of_records)
             }
             PagePlace::Signals(from) => {
-                activation.signals(cx, from, ACTIVATION_PAGE_BYTES).await.and_then(page_of_signals)
+                let page =
+                    activation.candidates().page(cx.reader, from, ACTIVATION_PAGE_BYTES).await;
+                page.and_then(page_of_signals)
             }
         };
         page.map_err(unavailable)
@@ -321,7 +355,7 @@ impl<'a> Host<'a> {
         changes.checkpoint(key, n_stored_bytes + n_other_bytes).map(Outcome::Checkpoint)
     }
 
-    fn hosted(self, steps: Option<Vec<Step>>) -> HostedEvent<'a> {
+    fn hosted(self) -> HostedEvent<'a> {
         let HandlerCall { node, consumer, cause, .. } = self.call;
         let mut row = cause.row.clone().expect("a routed event has its key's row");
         if cause.delivery.event.is_kind(WORKFLOW_TIMER_TYPE) {
@@ -329,7 +363,7 @@ impl<'a> Host<'a> {
             let _ = take_fired(&mut row, &cause.delivery);
         }
         let former_names = node.catalog().groups.former_names(consumer.group.as_str());
-        HostedEvent { reader: KeyReader::new(self, steps), row, former_names }
+        HostedEvent { reader: KeyReader { host: self }, row, former_names }
     }
 }
 
@@ -355,6 +389,15 @@ impl HostedEvent<'_> {
     }
 }
 
+/// Releases the event if it has no `host`.
+async fn route_in_time(host: Option<Host<'_>>) -> Routing {
+    let Some(host) = host else { return Routing::Settle(Outcome::Release) };
+    timeout(CHECK_TIMEOUT, Box::pin(host.route_for_lease())).await.unwrap_or_else(|_| {
+        let reason = format!("the key's runs were not read within {CHECK_TIMEOUT:?}");
+        Routing::Settle(Outcome::Unavailable(reason))
+    })
+}
+
 async fn first_pages(
     activation: &Activation,
     cx: Context<'_>,
@@ -366,9 +409,10 @@ async fn first_pages(
         records.items.clear();
         records.next = Some(start);
     }
+    let candidates = activation.candidates();
     let signals =
-        activation.signals(cx, SignalPlace::default(), ACTIVATION_FIRST_PAGE_BYTES).await?;
-    activation_info(activation, activation.input(cx).await?, records, signals)
+        candidates.page(cx.reader, SignalPlace::default(), ACTIVATION_FIRST_PAGE_BYTES).await?;
+    activation_info(activation, activation.input(cx).await?, records, signals, cx.now_ms)
 }
 
 /// About the size of the state and the entries that an ack writes.
@@ -389,6 +433,7 @@ fn outcome_of(error: EngineError) -> Outcome {
         EngineError::Retry(reason) => Outcome::Retry(reason),
         // Five unstorable events would open the circuit breaker, which retries them instead of pausing.
         EngineError::Pause(reason) => Outcome::StepFailed(reason),
+        EngineError::Diverged(reason) => Outcome::Diverged(reason),
         EngineError::Unreadable(reason) => Outcome::UnreadableState(reason),
         EngineError::Unavailable(reason) => Outcome::Unavailable(reason),
     }

@@ -106,7 +106,8 @@ fn add_handlers(plan: &mut Plan, options: &PlanRequest) -> Result<(), Problem> {
     let mut shared = shared.expect("the plan has a workflow");
     shared.is_cancellable = false;
     let signals: BTreeSet<_> = (plan.workflows.iter())
-        .flat_map(|workflow| workflow.receives.iter())
+        // A workflow may receive its own start type, which already has its handler.
+        .flat_map(|workflow| workflow.receives.iter().filter(|signal| **signal != workflow.start))
         .map(|signal| (Some(signal.topic.clone()), signal.kind().to_owned()))
         .collect();
     let fired = [WORKFLOW_TIMER_TYPE, WORKFLOW_ANSWERS_TYPE].map(|kind| (None, kind.to_owned()));

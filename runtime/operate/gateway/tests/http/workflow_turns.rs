@@ -253,8 +253,6 @@ fn a_turn_that_contradicts_its_run_pauses_the_key_with_nothing_stored() {
         waiting(&json!([record]), &nap())
     };
     for (mut ack, error) in [
-        (waiting(&json!([]), &nap()), "without that wait"),
-        (json!({"turn": {"ending": "completed"}}), "reached its end"),
         (waiting(&json!([once]), &decision(1)), "used twice"),
         (waiting(&json!([{"name": "b", "kind": "step"}]), &decision(1)), "no recorded outcome"),
         (receive(json!({"timed_out": true})), "has not timed out"),
@@ -268,6 +266,56 @@ fn a_turn_that_contradicts_its_run_pauses_the_key_with_nothing_stored() {
         let resumed = node.post("/v1/services/mail/run/resume", r#"{"key": "ann"}"#);
         assert_eq!(resumed.json()["resumed"], true);
     }
+    // These resume by themselves.
+    for (ack, error) in [
+        (waiting(&json!([]), &nap()), "without that wait"),
+        (json!({"turn": {"ending": "completed"}}), "reached its end"),
+        (json!({"outcome": "diverged", "error": "a new step"}), "a new step"),
+    ] {
+        mail.lease().report(ack);
+        let has_error =
+            || run_with(&node, "c1", "paused")["run"]["error"].as_str().unwrap().contains(error);
+        assert!((0..6_000).any(|_| has_error() || pause()), "{error}");
+    }
+}
+
+#[test]
+fn a_last_step_is_durable_at_the_response_even_if_its_ack_is_refused() {
+    let node = served();
+    let mail = Service::start(&node, "mail", &plan());
+    let with_step = |name: &str, wait: &Value| {
+        let mut ack = waiting(&json!([{"name": name, "kind": "step"}]), wait);
+        ack["turn"]["last_step"] =
+            json!({"name": name, "result": 7, "started_ms": 1, "duration_ms": 2});
+        ack
+    };
+    let timeline = || column(&node.get("/v1/services/mail/run?key=ann").json()["timeline"], "name");
+    let first = begin(&node, &mail);
+    assert_eq!(first.event["activation"]["steps_opened"], true);
+    first.report(with_step("mail", &decision(600_000)));
+    assert_eq!(timeline(), json!(["mail", "decision"]));
+
+    send(&node, "decide.v1", "d1", &json!(true));
+    mail.lease().report(with_step("pay", &nap()));
+    let retried = mail.lease();
+    assert_eq!(retried.event["activation"]["steps_opened"], Value::Null);
+    let opening = json!({"token": retried.event["token"]}).to_string();
+    assert_eq!(node.post("/v1/services/mail/steps/open", &opening).json()["steps"][0]["result"], 7);
+}
+
+#[test]
+fn a_handler_without_a_credential_cancels_no_more_than_one_with_a_credential() {
+    let node = served();
+    let mail = Service::start(&node, "mail", &plan());
+    for id in ["1", "2"] {
+        send(&node, "a.v1", id, &json!(id));
+    }
+    let first = mail.lease();
+    let request = json!({"key": "ann", "except": {"topic": "users", "offset": 0}});
+    let cancelled = node.post("/v1/services/mail/cancellations", &request.to_string()).json();
+    assert_eq!([&cancelled["cancelled"], &cancelled["refused"]], [0, 1], "{cancelled}");
+    first.report(json!({}));
+    assert_eq!(mail.lease().event["id"], "2");
 }
 
 #[test]

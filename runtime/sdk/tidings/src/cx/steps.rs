@@ -56,9 +56,9 @@ impl Cx {
         Step::new(self.plan_step(name.into()), call)
     }
 
-    pub(crate) fn new_steps(&self, replay: Option<Replay>) -> Box<CallSteps> {
-        let stop = Arc::clone(&self.context.stop_signal);
-        Box::new(CallSteps::new(self.step_log.clone(), self.progress_reporter(), stop, replay))
+    pub(crate) fn new_steps(&self, replay: Option<Replay>) -> Arc<CallSteps> {
+        let driver = Arc::clone(&self.context.driver);
+        Arc::new(CallSteps::new(self.step_log.clone(), self.progress_reporter(), driver, replay))
     }
 
     #[track_caller]

@@ -60,7 +60,9 @@ impl Emitted {
             let (group, topic) = address_of(service, event_type.topic)?;
             let call = asking_call(cause, context);
             for request in requests {
-                let id = emitted.request_id(event_type, cause, context);
+                let mut id = [0; ID_BYTES];
+                emitted.conversation().asks.next_request_id(&mut id);
+                let id = EventId::generated(id);
                 emitted.push_request(&**request, Some(token), &id, &group, &topic, &call)?;
             }
             Ok(())

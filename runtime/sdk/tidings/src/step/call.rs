@@ -7,45 +7,55 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::try_join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tidings_actors::delivery::progress::{ProgressReporter, StartedStep};
 use tidings_actors::service::steps::{StepLog, StepLogError};
 use tidings_types::limits::{EVENT_STEPS_MAX, STEP_NAME_BYTES_MAX};
 use tidings_types::step::{Step, StepResult};
 use tidings_types::workflow::Operation;
-use tokio::sync::OnceCell;
+use tokio::sync::{Mutex as AsyncMutex, Notify, OnceCell};
 
-use crate::active_steps::{ActiveStep, ActiveSteps, StopSignal};
+use crate::active_steps::{ActiveStep, ActiveSteps};
+use crate::driver::{Driver, Turn};
 use crate::failure::{Failure, FailureAction, Handled};
-use crate::step::replay::{Replay, repeated_name};
+use crate::step::commits::{Commit, Commits};
+use crate::step::replay::{RecordedStep, Replay, repeated_name};
 
 /// The part of a drain that is kept for the record of a step and for the report.
 const DRAIN_MARGIN: Duration = Duration::from_millis(250);
 
 /// The steps of a handler call. Only its first step creates this.
 pub(crate) struct CallSteps {
-    log: StepLog,
+    pub(super) log: StepLog,
     reporter: ProgressReporter,
     earlier: OnceCell<EarlierSteps>,
     pub(crate) active: ActiveSteps,
     /// Concurrent steps share it. The lock is never held during a call.
     usage: Mutex<Usage>,
+    pub(super) commits: Mutex<Commits>,
+    /// Notified when the handler uses another name.
+    pub(super) named: Notify,
+    /// Held by the new step that the guard is checking.
+    pub(super) guard: AsyncMutex<()>,
     /// Only a workflow has it.
     replay: Option<Mutex<Replay>>,
 }
 
 /// The journal as this attempt found it.
-pub(super) struct EarlierSteps {
+pub(crate) struct EarlierSteps {
     pub(super) key_prefix: String,
-    pub(super) by_name: BTreeMap<String, Step>,
+    pub(super) by_name: BTreeMap<String, RecordedStep>,
+    /// The names of a workflow's patches that answered true.
+    pub(super) patches: Vec<String>,
     pub(super) is_cancelling: bool,
 }
 
 /// What a handler call has done with its steps.
 #[derive(Default)]
 struct Usage {
-    /// The names in use, each with its position in the call.
-    names: BTreeMap<String, usize>,
+    names: BTreeSet<String>,
     /// The steps whose calls run, the newest last.
     running: Vec<StartedStep>,
     /// The committed `Running` records whose calls have not ended, by [`ActiveStep::id`].
@@ -60,34 +70,30 @@ struct Usage {
     has_seen_failure: bool,
     /// The failures that the handler has seen, and that no step has followed yet.
     unhandled: BTreeSet<String>,
-    /// An outermost step that the handler dropped before its outcome was recorded.
+    /// An outermost step that a timer of the handler has dropped, although a retry may get its outcome.
     dropped: Option<String>,
+    /// The steps that were active when a timer abandoned the named one. A replay would return them before that timer.
+    overtaken: BTreeMap<u64, String>,
 }
 
 /// Lists a step's call as running until it is dropped.
 pub(super) struct RunningCall<'a> {
     steps: &'a CallSteps,
     name: &'a str,
-    /// An inner step may be dropped, because the outer step records what came of that.
-    may_be_dropped: bool,
-}
-
-/// Notices an outermost step that the handler drops while the journal is opened, as its timeout may during a failover.
-struct Opening<'a> {
-    steps: &'a CallSteps,
-    name: &'a str,
-    may_be_dropped: bool,
 }
 
 impl CallSteps {
     pub(crate) fn new(
         log: StepLog,
         reporter: ProgressReporter,
-        stop: Arc<StopSignal>,
+        driver: Arc<Driver>,
         replay: Option<Replay>,
     ) -> Self {
-        let active = ActiveSteps::new(stop);
+        let active = ActiveSteps::new(driver);
         Self {
+            commits: Mutex::new(Commits::new(log.clone())),
+            named: Notify::new(),
+            guard: AsyncMutex::new(()),
             log,
             reporter,
             earlier: OnceCell::new(),
@@ -101,20 +107,29 @@ impl CallSteps {
         self.replay.as_ref().map(Mutex::lock)
     }
 
-    /// The steps that all attempts of a workflow's event have finished, by name.
-    pub(crate) async fn finished(&self, has_steps: bool) -> Handled<BTreeMap<String, Step>> {
-        let earlier = if has_steps { Some(self.earlier().await?) } else { self.earlier.get() };
-        let mut steps = earlier.map(|earlier| earlier.by_name.clone()).unwrap_or_default();
-        steps.retain(|_, step| step.result.is_finished());
-        if let Some(mut replay) = self.replay() {
-            steps.extend(replay.finished.drain(..).map(|step| (step.name.clone(), step)));
-        }
-        Ok(steps)
+    /// The event's recorded steps, if it has any or this attempt has opened them.
+    pub(crate) async fn recorded(&self, has_steps: bool) -> Handled<Option<&EarlierSteps>> {
+        if has_steps { self.open().await.map(Some) } else { Ok(self.earlier.get()) }
     }
 
-    /// Sorts names in the order in which this call has used them, and unused ones last.
-    pub(crate) fn position(&self, name: &str) -> usize {
-        self.usage.lock().names.get(name).copied().unwrap_or(usize::MAX)
+    /// The steps that this attempt has finished or abandoned.
+    pub(crate) fn finished(&self) -> Vec<Step> {
+        self.commits.lock().finished()
+    }
+
+    /// Commits the successful step that was waiting for an ack, if there is one.
+    pub(crate) async fn commit_last_step(&self) -> Handled {
+        let commit = self.commits.lock().last_step();
+        self.wait_for(Vec::from_iter(commit)).await
+    }
+
+    pub(super) fn has_reached(&self, name: &str) -> bool {
+        self.usage.lock().names.contains(name)
+    }
+
+    /// The error for a record that the handler's code does not fit. A workflow's run waits for a deploy.
+    pub(super) fn misfit(&self, reason: String) -> Failure {
+        if self.replay.is_some() { Failure::diverged(reason) } else { Failure::unstorable(reason) }
     }
 
     /// The attempt's result, given what its handler returned.
@@ -154,7 +169,7 @@ impl CallSteps {
             let Some(mut record) = self.take_start_record(id) else { continue };
             record.result = StepResult::Retrying("the call is waiting for another step".to_owned());
             record.history.is_outcome_unknown = true;
-            if self.record(record).await.is_err() {
+            if self.record(record, 0).await.is_err() {
                 return;
             }
         }
@@ -172,9 +187,9 @@ impl CallSteps {
     /// The recorded steps that this call has not reached; `None` if it has not opened its steps.
     pub(crate) fn unreached(&self) -> Option<Vec<String>> {
         let names = &self.usage.lock().names;
-        let earlier = self.earlier.get()?.by_name.values().filter(|it| it.result.is_finished());
-        let (replayed, others): (Vec<_>, Vec<_>) =
-            earlier.partition(|it| names.contains_key(&it.name));
+        let earlier =
+            self.earlier.get()?.steps().filter(|it| it.result.is_finished() && !it.is_abandoned());
+        let (replayed, others): (Vec<_>, Vec<_>) = earlier.partition(|it| names.contains(&it.name));
         // The steps inside a replayed step are not reached either.
         let unreached =
             others.iter().filter(|it| !replayed.iter().any(|outer| ran_inside(it, outer)));
@@ -191,8 +206,8 @@ impl CallSteps {
                 name.len()
             )));
         }
-        let names = &mut self.usage.lock().names;
-        let is_repeated = names.insert(name.to_owned(), names.len()).is_some();
+        let is_repeated = !self.usage.lock().names.insert(name.to_owned());
+        self.named.notify_waiters();
         match self.replay() {
             Some(_) if is_repeated => Err(repeated_name(name)),
             Some(replay) => replay.check(name, kind),
@@ -203,32 +218,59 @@ impl CallSteps {
         }
     }
 
-    pub(super) async fn open(&self, step: &ActiveStep<'_>, name: &str) -> Handled<&EarlierSteps> {
-        let opening = Opening { steps: self, name, may_be_dropped: !step.is_outermost() };
-        let opened = self.earlier().await;
-        opening.finish();
-        opened
-    }
-
-    async fn earlier(&self) -> Handled<&EarlierSteps> {
+    pub(super) async fn open(&self) -> Handled<&EarlierSteps> {
         let open = || async {
             let opened = self.log.open().await.map_err(|error| refusal(&error))?;
-            let by_name = opened.steps.into_iter().map(|it| (it.name.clone(), it)).collect();
-            Ok::<_, Failure>(EarlierSteps {
+            let mut earlier = EarlierSteps {
                 key_prefix: self.replay().map_or(opened.key_prefix, |it| it.key_prefix.clone()),
-                by_name,
+                by_name: BTreeMap::new(),
+                patches: Vec::new(),
                 is_cancelling: opened.is_cancelling,
-            })
+            };
+            for (number, step) in opened.steps.into_iter().enumerate() {
+                if step.result.is_finished() {
+                    self.commits.lock().note_end(&step);
+                }
+                if step.is_patch() {
+                    earlier.patches.push(step.name.clone());
+                }
+                let turn = Turn::Result { end_ms: step.end_ms(), number };
+                earlier.by_name.insert(step.name.clone(), RecordedStep { step, turn });
+            }
+            Ok::<_, Failure>(earlier)
         };
         self.earlier.get_or_try_init(open).await
     }
 
-    /// Fails if the handler has dropped a step, which a later attempt might see succeed.
+    /// Notes that the handler has dropped a step whose outcome a retry may get.
+    pub(super) fn note_dropped(&self, step: &ActiveStep<'_>, name: &str) {
+        if !self.active.driver.is_drop_repeatable(step.id()) {
+            self.usage.lock().dropped = Some(name.to_owned());
+        }
+    }
+
+    /// Notes that the handler has dropped a step without an outcome.
+    pub(super) fn note_abandoned(&self, step: &ActiveStep<'_>, name: &str) {
+        let is_timer = !self.active.driver.is_drop_repeatable(step.id());
+        let siblings = if is_timer { step.siblings() } else { Vec::new() };
+        let overtaken = &mut self.usage.lock().overtaken;
+        overtaken.remove(&step.id());
+        overtaken.extend(siblings.into_iter().map(|id| (id, name.to_owned())));
+    }
+
+    /// Fails if a retry might take another branch, because the handler has dropped a step.
     pub(crate) fn check_none_dropped(&self) -> Handled {
-        match &self.usage.lock().dropped {
+        let usage = self.usage.lock();
+        if let Some(name) = usage.overtaken.values().next() {
+            return Err(Failure::retryable(format!(
+                "a timer dropped the step {name:?} while another was running, and a replay would see them in another \
+                 order; use the step's `timeout` option"
+            )));
+        }
+        match &usage.dropped {
             Some(name) => Err(Failure::retryable(format!(
-                "the handler dropped the step {name:?} while it ran, and then started another step; use the step's \
-                 `timeout` option, or wrap the race in a step"
+                "the handler dropped the step {name:?} while its outcome was being recorded or replayed, so a retry \
+                 decides; use the step's `timeout` option instead of a timer"
             ))),
             None => Ok(()),
         }
@@ -239,7 +281,7 @@ impl CallSteps {
         self.check_none_dropped()?;
         let mut usage = self.usage.lock();
         let Some(time_left) = self.log.drain_time_left() else { return Ok(()) };
-        let durations_ms = earlier.by_name.values().map(|it| it.duration_ms);
+        let durations_ms = earlier.steps().map(|it| it.duration_ms);
         let longest = Duration::from_millis(durations_ms.fold(usage.longest_ms, u64::max));
         if time_left < longest * 2 + DRAIN_MARGIN {
             usage.is_giving_back = true;
@@ -253,7 +295,6 @@ impl CallSteps {
     /// Takes one of the event's steps for a call that is about to run.
     pub(super) fn start<'a>(
         &'a self,
-        step: &ActiveStep<'_>,
         name: &'a str,
         started_ms: u64,
         earlier: &EarlierSteps,
@@ -261,36 +302,64 @@ impl CallSteps {
         let mut usage = self.usage.lock();
         usage.n_new += usize::from(!earlier.by_name.contains_key(name));
         if earlier.by_name.len() + usage.n_new > EVENT_STEPS_MAX {
+            let remedy = match self.replay {
+                Some(_) => "add a wait between them, such as a short sleep",
+                None => "emit an event that continues the work",
+            };
             return Err(Failure::unstorable(format!(
-                "the step {name:?} was not run, because an event can have only {EVENT_STEPS_MAX} steps; \
-                 emit an event that continues the work"
+                "the step {name:?} was not run, because an event can have only {EVENT_STEPS_MAX} steps; {remedy}"
             )));
         }
         usage.running.push(StartedStep { name: name.to_owned(), started_ms });
         self.reporter.set_step(usage.running.last());
-        Ok(RunningCall { steps: self, name, may_be_dropped: !step.is_outermost() })
+        Ok(RunningCall { steps: self, name })
     }
 
-    /// Commits a record, and returns the record that counts.
-    pub(super) async fn record(&self, record: Step) -> Handled<Step> {
+    /// Commits a record, and returns the record that counts. A finished one ends at `now_ms`.
+    pub(super) async fn record(&self, record: Step, now_ms: u64) -> Handled<Step> {
         let name = record.name.clone();
         let has_value = matches!(record.result, StepResult::Value(_));
         let mut handled = BTreeSet::new();
         if matches!(record.result, StepResult::Running { is_after_failure: true }) {
             handled.clone_from(&self.usage.lock().unhandled);
         }
-        let counting = self.log.record(record).await.map_err(|error| match error {
+        let commit = self.commits.lock().commit(record, now_ms);
+        let mut earlier_results = Vec::new();
+        if has_value {
+            earlier_results = self.commits.lock().follow_results(commit.clone());
+        }
+        let counting = commit.await.map_err(|error| match error {
             StepLogError::TooLarge(reason) if has_value => unrecordable(&name, &reason),
             other => refusal(&other),
         })?;
-        if let Some(mut replay) = self.replay().filter(|_| counting.result.is_finished()) {
-            replay.finished.push(counting.clone());
-        }
+        self.wait_for(earlier_results).await?;
+        self.note_recorded(&counting);
+        self.usage.lock().unhandled.retain(|name| !handled.contains(name));
+        Ok(counting)
+    }
+
+    /// Lets a workflow's result wait for the ack. It is committed before the next call, or once the function is idle.
+    pub(super) fn record_later(&self, record: Step, now_ms: u64) -> Step {
+        let (record, commit) = self.commits.lock().defer(record, now_ms);
+        self.active.driver.spawn_when_idle(commit.map(drop).boxed());
+        self.note_recorded(&record);
+        record
+    }
+
+    /// Commits what must be durable before the next call.
+    pub(super) async fn commit_deferred(&self) -> Handled {
+        let deferred = self.commits.lock().deferred();
+        self.wait_for(deferred).await
+    }
+
+    async fn wait_for(&self, commits: Vec<Commit>) -> Handled {
+        try_join_all(commits).await.map(drop).map_err(|error| refusal(&error))
+    }
+
+    fn note_recorded(&self, record: &Step) {
         let mut usage = self.usage.lock();
         usage.has_recorded = true;
-        usage.longest_ms = usage.longest_ms.max(counting.duration_ms);
-        usage.unhandled.retain(|name| !handled.contains(name));
-        Ok(counting)
+        usage.longest_ms = usage.longest_ms.max(record.duration_ms);
     }
 
     /// Notes that the handler is about to see this failed step.
@@ -305,7 +374,7 @@ impl CallSteps {
     /// Whether an earlier attempt or activation finished this step.
     pub(super) fn is_replayed(&self, name: &str) -> bool {
         let record = self.earlier.get().and_then(|earlier| earlier.by_name.get(name));
-        record.is_some_and(|record| record.result.is_finished())
+        record.is_some_and(|record| record.step.result.is_finished())
             || self.replay().is_some_and(|replay| replay.steps.contains_key(name))
     }
 
@@ -333,24 +402,13 @@ impl fmt::Debug for CallSteps {
     }
 }
 
-impl Opening<'_> {
-    fn finish(mut self) {
-        self.may_be_dropped = true;
+impl EarlierSteps {
+    pub(crate) fn steps(&self) -> impl Iterator<Item = &Step> {
+        self.by_name.values().map(|recorded| &recorded.step)
     }
-}
 
-impl Drop for Opening<'_> {
-    fn drop(&mut self) {
-        if !self.may_be_dropped && !self.steps.earlier.initialized() {
-            self.steps.usage.lock().dropped = Some(self.name.to_owned());
-        }
-    }
-}
-
-impl RunningCall<'_> {
-    /// Ends a call that the handler has not cut short.
-    pub(super) fn finish(mut self) {
-        self.may_be_dropped = true;
+    pub(super) fn get(&self, name: &str) -> Option<&Step> {
+        self.by_name.get(name).map(|recorded| &recorded.step)
     }
 }
 
@@ -359,22 +417,18 @@ impl Drop for RunningCall<'_> {
         let mut usage = self.steps.usage.lock();
         usage.running.retain(|step| step.name != self.name);
         self.steps.reporter.set_step(usage.running.last());
-        if !self.may_be_dropped {
-            usage.dropped = Some(self.name.to_owned());
-        }
     }
 }
 
 /// Whether a step may be nested in another step, as far as their attempts and times tell.
 fn ran_inside(inner: &Step, outer: &Step) -> bool {
-    let end_ms = |step: &Step| step.started_ms.saturating_add(step.duration_ms);
     // The call of the outer step may have failed after the inner step, which a later attempt has then replayed.
     if inner.attempt < outer.attempt {
         return true;
     }
     inner.attempt == outer.attempt
-        && (outer.started_ms..end_ms(outer)).contains(&inner.started_ms)
-        && end_ms(inner) <= end_ms(outer)
+        && (outer.started_ms..outer.end_ms()).contains(&inner.started_ms)
+        && inner.end_ms() <= outer.end_ms()
 }
 
 pub(super) fn unrecordable(name: &str, reason: &str) -> Failure {

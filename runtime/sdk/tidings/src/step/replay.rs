@@ -1,25 +1,56 @@
 //! What a workflow run adds to the steps of its waking event: an older journal, and its own cancellation rules.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use tidings_types::step::Step;
-use tidings_types::workflow::{Cancellation, Operation};
+use tidings_types::workflow::{Cancellation, Operation, Wait};
+use tidings_workflow::Finished;
 
+use crate::driver::Turn;
 use crate::failure::{Failure, Handled, StepFailed};
+
+/// A step of an earlier attempt or activation.
+#[derive(Clone)]
+pub(crate) struct RecordedStep {
+    pub(crate) step: Step,
+    /// When its result returns.
+    pub(crate) turn: Turn,
+}
+
+/// How far a function has come among the steps of its waking event.
+#[derive(Default)]
+pub(crate) struct Position {
+    /// The latest end of the outcomes that it has got, except those of added steps and of values.
+    pub(super) passed_ms: u64,
+    /// Whether this attempt has finished such a step, so that no earlier attempt has come further.
+    pub(super) is_ahead: bool,
+    /// When the added steps ran whose outcomes it has got. A replay skips the steps inside them.
+    pub(super) added: Vec<Range<u64>>,
+}
 
 /// The part of an activation that its steps share with its waits.
 #[derive(Default)]
 pub(crate) struct Replay {
     /// Replaces the event's prefix in idempotency keys.
     pub(crate) key_prefix: String,
+    /// The idempotency keys that a restart has fixed. These steps never count as new.
+    pub(crate) step_keys: BTreeMap<String, String>,
+    /// Whether the journal comes from the run that this one restarts.
+    pub(crate) is_restarted: bool,
     /// The steps that earlier activations finished.
-    pub(crate) steps: BTreeMap<String, Step>,
-    /// The kind of each name in the run's journal, and of its open wait.
+    pub(crate) steps: BTreeMap<String, RecordedStep>,
+    /// The names of the journal's steps and `once`s, oldest first.
+    pub(crate) effects: Vec<String>,
+    /// The names of the journal's patches that answered true.
+    pub(crate) patches: Vec<String>,
+    /// The kind of each name in the run's journal, and of its open waits.
     pub(crate) kinds: BTreeMap<String, Operation>,
-    /// The steps that this attempt has finished.
-    pub(crate) finished: Vec<Step>,
-    /// Whether the function has yet to reach the wait at which the run is suspended.
-    pub(crate) is_before_open_wait: bool,
+    /// The operations without a record in the journal, in the order in which the function has seen them finish.
+    pub(crate) finished: Vec<Finished>,
+    /// The wait at which the run is suspended, until the function reaches it or one of its siblings.
+    pub(crate) open_wait: Option<Wait>,
+    pub(crate) position: Position,
     pub(crate) is_in_once: bool,
     pub(crate) cancellation: Option<Cancellation>,
     /// Whether the function has seen a failure since its last sleep or receive, and so may be compensating.
@@ -43,10 +74,14 @@ impl Replay {
     }
 
     /// The record of a step that an earlier activation finished.
-    pub(super) fn recorded_step(&self, name: &str, is_outermost: bool) -> Handled<Option<Step>> {
+    pub(super) fn recorded_step(
+        &self,
+        name: &str,
+        is_outermost: bool,
+    ) -> Handled<Option<RecordedStep>> {
         let recorded = self.steps.get(name);
         // A replay skips inner steps, so this record belongs to another step with the same name.
-        if recorded.is_some() && !is_outermost && !self.is_before_open_wait {
+        if recorded.is_some() && !is_outermost && self.open_wait.is_none() && !self.is_restarted {
             return Err(repeated_name(name));
         }
         Ok(recorded.cloned())
@@ -55,8 +90,12 @@ impl Replay {
     /// Whether the next unfinished operation must fail as cancelled.
     pub(crate) fn must_cancel(&self) -> bool {
         self.cancellation == Some(Cancellation::Requested)
-            && !self.is_before_open_wait
+            && self.open_wait.is_none()
             && !self.is_shielded
+    }
+
+    pub(crate) fn has_raised_cancellation(&self) -> bool {
+        self.cancellation == Some(Cancellation::Raised)
     }
 
     /// Notes that the function is about to see this failure.
@@ -82,8 +121,9 @@ pub(crate) fn changed_kind(name: &str, recorded: Operation, used: Operation) -> 
         Operation::Sleep => "a sleep",
         Operation::Receive => "a receive",
         Operation::Ask => "an ask",
+        Operation::Select => "a `select`",
     });
-    Failure::unstorable(format!(
+    Failure::diverged(format!(
         "{name:?} was recorded as {recorded}, but is now {used}; give the new operation a new name"
     ))
 }

@@ -3,32 +3,35 @@
 //! Its generic methods are compiled again in each user's crate, so they only encode and decode.
 
 mod ask;
+mod branches;
 mod receive;
+mod select;
+mod sleep;
 
 use std::fmt;
-use std::future::ready;
+use std::future::{pending, ready};
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tidings_types::seam::millis;
 use tidings_types::workflow::Record;
-use tidings_workflow::WaitEnd;
 use uuid::{Builder, Uuid};
 
 use crate::codec::Json;
 use crate::codec::renames::{Rename, rewrite};
 use crate::event::Event;
 use crate::failure::{Failure, Handled};
-use crate::publish::wall_ms;
 use crate::step::Step;
-use crate::step::run::encode;
-use crate::workflow::activation::{Activation, unfit};
+use crate::step::run::{Purpose, encode};
+use crate::workflow::activation::Activation;
 use crate::workflow::once_cx::OnceCx;
+use crate::workflow::waits::{Handle, unfit};
 
 pub use ask::Ask;
+pub use branches::{Branch, Branches, Winner};
 pub use receive::{Either, Receivable, Receive, ReceiveWithin, Signal};
+pub use sleep::Sleep;
 
 /// The context of a [workflow](crate::workflow): steps, waits and recorded values.
 ///
@@ -64,32 +67,11 @@ impl Workflow {
         E: Into<Failure> + 'a,
         F: Future<Output = Result<T, E>> + Send + 'a,
     {
-        if let Err(reason) = self.activation.check_running() {
-            self.activation.steps().active.suspend(reason);
+        let waits = &self.activation.waits;
+        if let Err(reason) = waits.check_running() {
+            waits.steps.active.suspend(reason);
         }
         self.activation.host.cx.step(name, call)
-    }
-
-    /// Suspends the run for `duration`, without holding a worker. A deploy does not change an open sleep's deadline.
-    ///
-    /// # Errors
-    /// Only if the run is [cancelled](crate::workflow#cancellation).
-    pub async fn sleep(&mut self, name: impl Into<String>, duration: Duration) -> Handled {
-        self.sleep_to(name.into(), WaitEnd::After { delay_ms: millis(duration) }).await
-    }
-
-    /// Suspends the run until `time`, by the cluster's clock. If that has passed, the run commits and continues.
-    ///
-    /// # Errors
-    /// Only if the run is [cancelled](crate::workflow#cancellation).
-    pub async fn sleep_until(&mut self, name: impl Into<String>, time: SystemTime) -> Handled {
-        self.sleep_to(name.into(), WaitEnd::At { time_ms: wall_ms(time) }).await
-    }
-
-    async fn sleep_to(&mut self, name: String, end: WaitEnd) -> Handled {
-        let slept = self.activation.sleep(&name, end);
-        let record = self.activation.leave(slept).await;
-        self.activation.raise_if_cancelled(&record)
     }
 
     /// Reads or changes the key's state, maps and timers exactly once, and records a result of up to 1 MiB. A replay
@@ -156,7 +138,7 @@ impl Workflow {
             }
             Json::decode(json).map_err(|error| unfit(&record.name, &error.reason))
         });
-        Ok(self.activation.leave(value).await)
+        Ok(self.activation.waits.leave(value).await)
     }
 
     /// Publishes an event exactly once, together with the next wait or the run's end. The limits of
@@ -195,20 +177,39 @@ impl Workflow {
         .await
     }
 
-    /// Whether this run takes a deploy's new branch: `false` if it had already passed this place under the old code.
+    /// Whether this run takes a deploy's new branch: `false` if it may have passed this place under the old code.
     /// The answer is recorded. See [deploys](crate::workflow#deploys).
     ///
     /// # Errors
     /// As for [`now`](Self::now).
     pub async fn patched(&self, name: impl Into<String>) -> Handled<bool> {
-        self.value(name.into(), Activation::is_on_new_ground).await
+        self.patch(name.into(), Purpose::Patch).await
+    }
+
+    /// Replaces [`patched`](Self::patched) once its old branch is deleted. A run that needs that branch pauses. Remove
+    /// this call once the runs that began before it have finished.
+    ///
+    /// # Errors
+    /// As for [`now`](Self::now).
+    pub async fn deprecate_patch(&self, name: impl Into<String>) -> Handled {
+        self.patch(name.into(), Purpose::DeprecatedPatch).await.map(drop)
+    }
+
+    /// A patch is a step that gets its answer without a call.
+    fn patch(&self, name: String, purpose: Purpose) -> Step<'_, bool> {
+        self.step(name, |_| pending::<Handled<bool>>()).with_purpose(purpose)
+    }
+
+    fn handle(&self, name: String) -> Handle {
+        Handle::new(&self.activation.waits, name)
     }
 
     fn value<T>(&self, name: String, make: fn(&Activation) -> T) -> Step<'_, T>
     where
         T: Serialize + DeserializeOwned + Send + 'static,
     {
-        self.step(name, move |_| ready(Handled::Ok(make(&self.activation)))).without_effect()
+        self.step(name, move |_| ready(Handled::Ok(make(&self.activation))))
+            .with_purpose(Purpose::Value)
     }
 
     /// Restarts the function with a new input and an empty journal: `return wf.continue_as_new(event).await`.
@@ -221,7 +222,7 @@ impl Workflow {
     /// It never returns. The key pauses unless `event` has the workflow's start type and the run's key.
     pub async fn continue_as_new<T>(&mut self, event: impl Event) -> Handled<T> {
         let continued = self.activation.continue_as_new(&event);
-        match self.activation.leave(continued).await {}
+        match self.activation.waits.leave(continued).await {}
     }
 
     /// Runs blocking code inside a step, like [`Cx::blocking`](crate::cx::Cx::blocking).

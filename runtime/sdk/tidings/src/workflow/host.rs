@@ -1,5 +1,6 @@
 //! Hosts the [workflow engine](tidings_workflow) in a worker: answers its reads, and adds its changes to the ack.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tidings_actors::cluster::{BoxFuture, ReadStateError};
@@ -10,7 +11,7 @@ use tidings_types::limits::REQUEST_OPEN_MAX;
 use tidings_types::step::Step;
 use tidings_types::ticket::Ticket;
 use tidings_types::workflow::WorkflowSpec;
-use tidings_workflow::{Changes, Context, EngineError, EntryPage, Reader};
+use tidings_workflow::{Changes, Context, EngineError, EntryPage, PageReader, Reader, SentAsk};
 
 use crate::cx::Cx;
 use crate::failure::Failure;
@@ -23,7 +24,7 @@ type Read<'a, T> = BoxFuture<'a, Result<T, EngineError>>;
 pub(crate) struct Host {
     pub(crate) cx: OnceCx,
     pub(super) specs: Arc<[WorkflowSpec]>,
-    /// The event's finished steps, once its function has stopped.
+    /// The steps of earlier attempts, once the function has stopped.
     pub(super) steps: Option<Vec<Step>>,
     /// Why a stored run cannot be read. The key then waits for an upgrade.
     pub(crate) unreadable: Option<String>,
@@ -68,6 +69,7 @@ impl Host {
             EngineError::DeadLetter(reason) => Failure::fatal(reason),
             EngineError::Retry(reason) => Failure::retryable(reason),
             EngineError::Pause(reason) => Failure::unstorable(reason),
+            EngineError::Diverged(reason) => Failure::diverged(reason),
             EngineError::Unavailable(reason) => Failure::unavailable(reason),
             EngineError::Unreadable(reason) => {
                 Failure::unavailable(self.unreadable.insert(reason).clone())
@@ -75,13 +77,19 @@ impl Host {
         }
     }
 
-    /// Adds all but the timers to the call's own effects. `ask` is the one at which the function has stopped.
-    pub(crate) fn add(&mut self, changes: &Changes, ask: Option<NewAsk>) {
+    /// Adds all but the timers to the call's own effects. `asks` are those that the function has begun.
+    pub(crate) fn add(
+        &mut self,
+        changes: &Changes,
+        id_prefix: &str,
+        mut asks: BTreeMap<String, NewAsk>,
+    ) {
         self.cx.entries.open().write(&changes.entries);
         let Cx { emitted, metadata, context, .. } = self.event_cx();
-        if let (Some(token), Some(NewAsk { service, requests, timeout, .. })) =
-            (&changes.ask_token, ask)
-        {
+        for SentAsk { name, token } in &changes.asks {
+            let NewAsk { service, requests, timeout } =
+                asks.remove(name).expect("a new ask has its requests");
+            emitted.enter_operation(id_prefix, name);
             emitted.ask_for_workflow(&service, &requests, timeout, token, metadata, context);
         }
         for reply in &changes.replies {
@@ -94,13 +102,15 @@ impl Host {
     }
 }
 
+impl PageReader for Host {
+    fn page(&self, map: &'static str, range: NameRange) -> Read<'_, EntryPage> {
+        Box::pin(async move { self.cx.raw_map(map).page(range).await.map_err(unavailable) })
+    }
+}
+
 impl Reader for Host {
     fn get<'a>(&'a self, map: &'static str, name: &'a str) -> Read<'a, Option<MapEntry>> {
         Box::pin(async move { self.cx.raw_map(map).get(name).await.map_err(unavailable) })
-    }
-
-    fn page(&self, map: &'static str, range: NameRange) -> Read<'_, EntryPage> {
-        Box::pin(async move { self.cx.raw_map(map).page(range).await.map_err(unavailable) })
     }
 
     fn count(&self, map: &'static str) -> Read<'_, u64> {

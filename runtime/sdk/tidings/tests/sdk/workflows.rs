@@ -10,9 +10,13 @@ macro_rules! script {
 
 mod asks;
 mod cancellation;
+mod deploys;
 mod failures;
 mod plans;
+mod property;
 mod replay;
+mod restarts;
+mod select;
 mod signals;
 mod starts;
 
@@ -21,7 +25,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tidings::api::{RunDetail, RunSelector};
+use tidings::api::{ProblemInfo, ProblemKind, RunDetail, RunSelector};
 use tidings::prelude::*;
 use tidings::testkit::{TestNode, TestNodeBuilder};
 use tidings::workflow::RunHandle;
@@ -56,6 +60,14 @@ struct Say {
 #[event(topic = "flows", type = "flow.stop.v1", key = key)]
 struct Stop {
     key: String,
+}
+
+/// Starts or signals the third workflow, which answers until a minute passes in silence, and ends a minute later.
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "flows", type = "flow.chat.v1", key = key, reply = ())]
+struct Chat {
+    key: String,
+    text: String,
 }
 
 /// An ordinary request that adds 100 to the state.
@@ -133,6 +145,7 @@ impl Service for Flows {
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let nap = Self::nap.receives::<Stop>().if_running(IfRunning::Skip).keep_for(3.days());
         plan.workflow(Self::run.receives::<Say>().receives::<Stop>())
+            .workflow(Self::chat.receives::<Chat>())
             .workflow(nap.not_cancellable())
             .on(Self::add)
             .on(Self::ping)
@@ -150,6 +163,17 @@ impl Flows {
 
     async fn nap(&mut self, _: Nap, wf: &mut Workflow) -> Handled {
         wf.sleep("nap", 1.hours()).await
+    }
+
+    async fn chat(&mut self, mut message: Chat, wf: &mut Workflow) -> Handled {
+        for n in 0.. {
+            wf.emit(format!("answer {n}"), Told(format!("{}: {}", wf.run_id(), message.text)));
+            let Some(next) = wf.receive::<Chat>(n.to_string()).timeout(1.mins()).await? else {
+                break;
+            };
+            message = next.event;
+        }
+        wf.sleep("summary", 1.mins()).await
     }
 
     async fn add(&mut self, state: &mut u64, _: Add, _: &mut Cx) -> Handled<u64> {
@@ -254,6 +278,11 @@ impl Fixture {
         assert_eq!(info.status, RunStatus::Paused, "{text}: {info:?}");
         let error = info.error.unwrap();
         assert!(error.contains(text) && error.contains(run.id()), "{text}: {error}");
+    }
+
+    async fn problem(&self, kind: ProblemKind) -> Option<ProblemInfo> {
+        let status = self.node.admin().health().status().await.unwrap();
+        status.problems.into_iter().find(|problem| problem.kind == kind)
     }
 
     /// The error of the only dead letter.

@@ -9,6 +9,7 @@ mod entries;
 mod keyed_state_test;
 pub(crate) mod large_states;
 pub(crate) mod totals;
+pub(crate) mod unreceived;
 
 use std::collections::BTreeMap;
 use std::slice;
@@ -87,6 +88,7 @@ pub(crate) fn apply_key_transactions(
         }
         if let Some(write) = write {
             totals.count(&key, &write, timers.len());
+            unreceived::note(state, group, &write, &events);
             large_states.note(&key, &write.row);
             cancelled_timers.retain(|it| {
                 it.key != key || timers.iter().any(|timer| it.timer.is_same_as(timer))

@@ -1,12 +1,15 @@
-//! `tidings workflow`: list, show, signal, cancel and resume workflow runs, and wait for their results.
+//! `tidings workflow`: list, show, signal, cancel, resume and restart workflow runs, and wait for their results.
 
 use clap::Subcommand;
 use serde::Serialize;
 use serde_json::value::RawValue;
-use tidings::api::routes::{CancelEvents, ListRuns, ListServices, Publish, ResumeRun, ShowRun};
+use tidings::api::routes::{
+    CancelEvents, ListRuns, ListServices, Publish, RestartRun, ResumeRun, ShowRun,
+};
 use tidings::api::{
-    CancellationOutcome, CancellationRequest, EventBody, HeaderPairs, PublishQuery, RunDetail,
-    RunInfo, RunPageQuery, RunSelector, RunStatus, SignalTypeInfo, Text, printable,
+    CancellationOutcome, CancellationRequest, EventBody, HeaderPairs, PublishQuery,
+    RestartRunRequest, RunDetail, RunInfo, RunPageQuery, RunSelector, RunStatus, SignalTypeInfo,
+    Text, printable,
 };
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
@@ -40,6 +43,8 @@ pub(crate) enum Command {
     },
     /// Continue a paused or retrying run now
     Resume(Run),
+    /// Start a finished run again, from one of its operations
+    Restart(RestartArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -92,6 +97,28 @@ pub(crate) struct SignalArgs {
     reply: bool,
 }
 
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("point").required(true))]
+pub(crate) struct RestartArgs {
+    #[command(flatten)]
+    run: Run,
+    /// Run this step or wait and all later ones again, and replay the earlier ones
+    #[arg(long, value_name = "NAME", group = "point")]
+    from: Option<String>,
+    /// Run everything again
+    #[arg(long, group = "point")]
+    from_start: bool,
+    /// Replay everything, and go on after it
+    #[arg(long, group = "point")]
+    from_end: bool,
+    /// Restart although the run may have undone its earlier work
+    #[arg(long)]
+    force: bool,
+    /// List what would happen again, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
 #[derive(Serialize)]
 struct ListedRun {
     service: String,
@@ -128,6 +155,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Signal(args) => signal(context, &args).await,
         Command::Cancel { run, force } => cancel(context, &run, force).await,
         Command::Resume(run) => resume(context, &run).await,
+        Command::Restart(args) => restart(context, args).await,
     }
 }
 
@@ -206,9 +234,12 @@ async fn show(context: &Context, run: &Run) -> Result<(), CliError> {
         RunStatus::Paused | RunStatus::Retrying if detail.run.event.is_some() => {
             run.command("resume", &detail.run.id)
         }
+        RunStatus::Failed if detail.run.event.is_none() => {
+            format!("{} --from-start --dry-run", run.command("restart", &detail.run.id))
+        }
         _ => run.command("result", &detail.run.id),
     };
-    context.output.next(&[&next]);
+    context.output.next(&[&detail.restarted_as.map_or(next, |id| run.command("show", &id))]);
     Ok(())
 }
 
@@ -318,6 +349,23 @@ async fn resume(context: &Context, run: &Run) -> Result<(), CliError> {
     }
     context.output.one(&done, |done| format!("resumed run {}", printable(&done.id)))?;
     context.output.next(&[&run.command("show", &done.id)]);
+    Ok(())
+}
+
+async fn restart(context: &Context, args: RestartArgs) -> Result<(), CliError> {
+    let RestartArgs { run, from, from_start, from_end, force, dry_run } = args;
+    let RunSelector { key, id } = run.selector();
+    let request = RestartRunRequest { key, id, from, from_start, from_end, force, dry_run };
+    let client = context.client_of_any_cell()?;
+    let done = client.call(RestartRun::request(&run.service, &request)).await?;
+    context.output.one(&done, workflow_text::restart)?;
+    match (&done.new_id, &done.needs_force) {
+        (Some(id), _) => context.output.next(&[&run.command("result", id)]),
+        (None, Some(reason)) => {
+            context.output.warn(&format!("this needs --force: {}", printable(reason)))
+        }
+        (None, None) => context.output.hint("nothing was changed; repeat this without --dry-run"),
+    }
     Ok(())
 }
 

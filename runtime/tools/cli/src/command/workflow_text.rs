@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use tidings::api::{
-    OperationInfo, OperationKind, RunCounts, RunDetail, RunInfo, RunStatus, RunWaitInfo,
-    SignalTypeInfo, printable, shell_quote, time_text,
+    OperationInfo, OperationKind, RestartedRunInfo, RunCounts, RunDetail, RunInfo, RunStatus,
+    RunWaitInfo, SignalTypeInfo, printable, shell_quote, time_text,
 };
 use tidings_command::output::{count, count_noun, table};
 
@@ -13,6 +13,7 @@ use crate::command::event_text::{activity, duration, excerpt};
 pub(super) const LIST_HEADER: [&str; 7] =
     ["SERVICE", "KEY", "ID", "WORKFLOW", "STATUS", "SINCE", "DETAIL"];
 const TIMELINE_HEADER: [&str; 6] = ["STARTED", "KIND", "NAME", "STATE", "TIME", "VALUE"];
+const RESTART_HEADER: [&str; 4] = ["KIND", "NAME", "STATE", "IN THE NEW RUN"];
 const SIGNAL_HEADER: [&str; 3] = ["BUFFERED-SIGNAL", "ARRIVED", "DATA"];
 
 pub(super) fn run_command(verb: &str, service: &str, key: &str, id: &str) -> String {
@@ -65,6 +66,13 @@ pub(super) fn show(detail: &RunDetail) -> String {
     if !detail.receives.is_empty() && !run.status.is_finished() {
         lines.push(format!("receives: {}", signal_types(&detail.receives)));
     }
+    if detail.unreceived_signals > 0 {
+        lines.push(format!(
+            "ended without receiving {}",
+            count_noun(detail.unreceived_signals, "signal")
+        ));
+    }
+    lines.extend(detail.restarted_as.iter().map(|id| format!("restarted as run {id}")));
     if detail.generation > 0 {
         lines.push(format!("continued as new {}", count_noun(detail.generation, "time")));
     }
@@ -89,13 +97,50 @@ pub(super) fn show(detail: &RunDetail) -> String {
     paragraphs.join("\n\n")
 }
 
+/// What a restart has begun, or would begin.
+pub(super) fn restart(done: &RestartedRunInfo) -> String {
+    let (id, kept) = (printable(&done.id), count_noun(done.kept, "operation"));
+    let mut paragraphs = vec![match &done.new_id {
+        Some(new_id) => {
+            format!("restarted run {id} as run {}, which replays {kept}", printable(new_id))
+        }
+        None => format!("a restart of run {id} would replay {kept}"),
+    }];
+    if !done.repeated.is_empty() {
+        let rows = done.repeated.iter().map(|operation| {
+            let effect = match operation.kind {
+                OperationKind::Step if operation.outcome_unknown => {
+                    "is called again, with its old idempotency key"
+                }
+                OperationKind::Step => "is called again, with a new idempotency key",
+                OperationKind::Once => "changes state, emits or replies again",
+                OperationKind::Receive if operation.event_type.is_some() => "gets its signal again",
+                OperationKind::Ask => "sends new requests",
+                _ => "waits again",
+            };
+            vec![
+                operation.kind.to_string(),
+                operation.name.clone(),
+                operation.state.to_string(),
+                effect.to_owned(),
+            ]
+        });
+        paragraphs.push(table(&RESTART_HEADER, rows));
+    }
+    if done.omitted > 0 {
+        paragraphs.push(format!("not shown: {}", count_noun(done.omitted, "later operation")));
+    }
+    paragraphs.join("\n\n")
+}
+
 pub(super) fn signal_types(receives: &[SignalTypeInfo]) -> String {
     receives.iter().map(|it| it.kind.as_str()).collect::<Vec<_>>().join(", ")
 }
 
 /// What a run does or waits for.
 fn situation(run: &RunInfo, now_ms: u64) -> Vec<String> {
-    let mut parts = Vec::from_iter(run.wait.as_ref().map(|wait| wait_text(wait, now_ms)));
+    let waits = run.wait.iter().chain(&run.other_waits);
+    let mut parts = Vec::from_iter(waits.map(|wait| wait_text(wait, now_ms)));
     parts.extend(run.behind.iter().map(|id| format!("behind run {id}")));
     if let Some(event) = &run.event {
         parts.extend(event.instance.iter().map(|instance| format!("on {instance}")));

@@ -171,13 +171,9 @@ impl Child {
         pubsub: &PubSubClient,
     ) -> ChildExit {
         self.actor = None;
-        let mut exit_reason = if has_crashed { ExitReason::Crashed } else { ExitReason::Done };
+        let exit_reason = if has_crashed { ExitReason::Crashed } else { ExitReason::Done };
         if let ChildKind::Actor { slot, .. } = &self.kind {
-            let n_failed_calls = slot.exited(reason);
-            if n_failed_calls > 0 {
-                // The callers' events back off, so the actor need not.
-                exit_reason = ExitReason::OverEvent;
-            }
+            let exit_reason = slot.exited(reason).unwrap_or(exit_reason);
             // The actor's state, and so its error, can hold data from any earlier message.
             return ChildExit { exit_reason, culprit: None, key_hashes: vec![ANY_KEY] };
         }

@@ -107,6 +107,8 @@ pub(crate) struct TrackedEvent {
     pub(crate) position: Option<BatchPosition>,
     /// Whether the event was settled while it was in flight. It is removed when it returns.
     pub(crate) is_settled: bool,
+    /// Whether a handler may have begun an earlier delivery in this term, even if no attempt was counted.
+    pub(crate) may_have_run: bool,
     payload: Option<PayloadId>,
     /// The bytes that the payload counts for. A redriven event shares the memory of its dead letter.
     n_bytes: u32,
@@ -212,6 +214,7 @@ impl TrackedEvents {
             delivery_id: 0,
             position: None,
             is_settled: false,
+            may_have_run: false,
             payload: None,
             n_bytes: 0,
             stage: Stage::Waiting,

@@ -10,7 +10,7 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::{GROUP_TYPES_MAX, TIMER_NAME_BYTES_MAX};
 use tidings_types::timer::{FiredTimer, is_timer_type};
-use tidings_types::workflow::is_cancellation;
+use tidings_types::workflow::is_run_command;
 
 /// The maximum number of event types with a breaker of their own. A bridge handles every type, so publishers could
 /// otherwise add breakers without a limit.
@@ -100,7 +100,7 @@ fn timer_name(event: &Event) -> Option<String> {
     }
     let FiredTimer { name, .. } = serde_json::from_slice(event.payload()).ok()?;
     // Every cancellation has a new name, so they would use up the breakers.
-    (name.len() <= TIMER_NAME_BYTES_MAX && !is_cancellation(&name)).then_some(name)
+    (name.len() <= TIMER_NAME_BYTES_MAX && !is_run_command(&name)).then_some(name)
 }
 
 #[cfg(test)]

@@ -68,7 +68,7 @@ impl GroupDispatcher {
             }
         }
         for id in returned {
-            self.scheduler.requeue(id);
+            self.scheduler.requeue_unstarted(id);
         }
         self.notify_outcomes(member_idx, worker, report.outcomes, turn);
         Ok(())
@@ -112,6 +112,9 @@ impl GroupDispatcher {
                     && !self.scheduler.are_next(once(id))));
         if !must_wait {
             outcome.change = None;
+            if outcome.result == DeliveryResult::NotStarted && outcome.duration.is_zero() {
+                return self.scheduler.requeue_unstarted(id);
+            }
             return self.apply_result(id, &mut outcome.result, turn);
         }
         if matches!(outcome.result, DeliveryResult::Done | DeliveryResult::DoneEmitting(_)) {
@@ -180,7 +183,8 @@ impl GroupDispatcher {
                     None => scheduler.requeue(id),
                 }
             }
-            DeliveryResult::NotStarted | DeliveryResult::Checkpoint => scheduler.requeue(id),
+            DeliveryResult::NotStarted => scheduler.requeue(id),
+            DeliveryResult::Checkpoint => scheduler.requeue_unstarted(id),
         }
     }
 

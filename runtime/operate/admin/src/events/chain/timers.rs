@@ -14,7 +14,7 @@ use tidings_types::layout::records::Event;
 use tidings_types::layout::row::RowTimer;
 use tidings_types::name::{GroupName, TIMER_TOPIC_PREFIX};
 use tidings_types::timer::{FiredTimer, is_timer_type};
-use tidings_types::workflow::is_cancellation;
+use tidings_types::workflow::is_run_command;
 
 use crate::error::FindError;
 use crate::events::chain::handle::Chains;
@@ -38,7 +38,7 @@ impl Chains<'_> {
         let group = topic.strip_prefix(TIMER_TOPIC_PREFIX)?.strip_prefix('.')?.to_owned();
         let FiredTimer { name, token, .. } = serde_json::from_slice(stored.event.payload()).ok()?;
         // No handler has set a cancellation, so there is no cause to search for.
-        if is_cancellation(&name) {
+        if is_run_command(&name) {
             return None;
         }
         Some(Timer { group, name, key: stored.event.key().to_vec(), token })

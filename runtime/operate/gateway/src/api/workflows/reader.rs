@@ -1,6 +1,7 @@
 //! Reads a leased event's key for the workflow engine.
 
 use std::fmt::Display;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -10,25 +11,20 @@ use tidings_types::ask::{AnswersPage, AnswersQuery};
 use tidings_types::layout::entries::{ExpectedRevision, MapEntry};
 use tidings_types::layout::row::Row;
 use tidings_types::step::Step;
-use tidings_types::workflow::JOURNAL_BYTES_MAX;
-use tidings_workflow::{EngineError, EntryPage, Reader};
+use tidings_types::workflow::{JOURNAL_BYTES_MAX, OPEN_RUN_MAP};
+use tidings_workflow::{EngineError, EntryPage, PageReader, Reader};
 
 use crate::api::workflows::Host;
 use crate::emit::HandlerCall;
+use crate::limits::KEPT_RUN_BYTES_MAX;
 
 type Read<'a, T> = BoxFuture<'a, Result<T, EngineError>>;
 
 pub(super) struct KeyReader<'a> {
     pub(super) host: Host<'a>,
-    /// The steps that the client's turn has copied.
-    steps: Option<Vec<Step>>,
 }
 
-impl<'a> KeyReader<'a> {
-    pub(super) const fn new(host: Host<'a>, steps: Option<Vec<Step>>) -> Self {
-        Self { host, steps }
-    }
-
+impl KeyReader<'_> {
     /// It counts the maps' entries, because no earlier event of the key shares the batch.
     fn row(&self) -> &Row {
         self.host.call.cause.row.as_ref().expect("a routed event has its key's row")
@@ -61,17 +57,31 @@ impl<'a> KeyReader<'a> {
     }
 }
 
-impl Reader for KeyReader<'_> {
-    fn get<'a>(&'a self, map: &'static str, name: &'a str) -> Read<'a, Option<MapEntry>> {
-        Box::pin(async move {
-            let mut page = self.read(map, EntrySelection::Names(vec![name.to_owned()])).await?;
-            Ok(page.entries.pop().map(|(_, entry)| entry))
-        })
-    }
-
+impl PageReader for KeyReader<'_> {
     fn page(&self, map: &'static str, range: NameRange) -> Read<'_, EntryPage> {
         let NameRange { from, to, is_reversed, limit } = range;
         Box::pin(self.read(map, EntrySelection::Range { from, to, is_reversed, limit }))
+    }
+}
+
+impl Reader for KeyReader<'_> {
+    fn get<'a>(&'a self, map: &'static str, name: &'a str) -> Read<'a, Option<MapEntry>> {
+        Box::pin(async move {
+            let kept = (map == OPEN_RUN_MAP).then_some(&self.host.call.cause.open_run);
+            if let Some(entry) = kept.and_then(OnceLock::get) {
+                return Ok(Some(entry.clone()));
+            }
+            let mut page = self.read(map, EntrySelection::Names(vec![name.to_owned()])).await?;
+            let Some((_, entry)) = page.entries.pop() else { return Ok(None) };
+            if let Some(kept) = kept.filter(|_| entry.json.len() <= KEPT_RUN_BYTES_MAX) {
+                // The copy frees the buffer that the entry was read into.
+                kept.get_or_init(|| MapEntry {
+                    json: Bytes::copy_from_slice(&entry.json),
+                    ..entry
+                });
+            }
+            Ok(Some(entry))
+        })
     }
 
     fn count(&self, map: &'static str) -> Read<'_, u64> {
@@ -89,13 +99,8 @@ impl Reader for KeyReader<'_> {
     }
 
     fn steps(&self) -> Read<'_, Vec<Step>> {
-        let Host { attempts, idx, call, .. } = self.host;
+        let Host { attempts, idx, .. } = self.host;
         Box::pin(async move {
-            if let Some(steps) = &self.steps
-                && !call.cause.delivery.has_steps()
-            {
-                return Ok(steps.clone());
-            }
             let mut steps = Vec::new();
             let mut next = Some(0);
             while let Some(from_step) = next {

@@ -1,18 +1,20 @@
 //! Converts between the workflow engine's activations and turns, and their JSON.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
 use serde_json::value::RawValue;
 use tidings_api::{
     ActivationInfo, ActivationPage, AskRequest, NewOperationKind, NewRecord, NewWaitRequest,
-    OpenWaitInfo, OperationKind, OperationState, RecordInfo, SignalInfo, SignalReplyRequest,
-    TurnEnding, TurnRequest,
+    OpenWaitInfo, OperationState, RecordInfo, SignalInfo, SignalReplyRequest, TurnEnding,
+    TurnRequest,
 };
+use tidings_node::runs::status::operation_kind;
 use tidings_types::limits::REQUEST_OPEN_MAX;
 use tidings_types::seam::millis;
-use tidings_types::step::{STEP_NAME_BYTES_MAX, Step};
-use tidings_types::workflow::{Cancellation, Operation, Outcome, Record};
+use tidings_types::step::{EVENT_STEPS_MAX, STEP_NAME_BYTES_MAX, Step};
+use tidings_types::workflow::{Cancellation, Operation, Outcome, Record, Wait};
 use tidings_workflow::{
     Activation, Candidate, Ending, EngineError, Finished, NewWait, Page, RecordPlace, SignalPlace,
     SignalReply, Turn, WaitEnd,
@@ -20,6 +22,7 @@ use tidings_workflow::{
 
 use crate::api::steps::parse_step;
 use crate::consumer::{check_mistakes, within, wrong};
+use crate::emit::OnceEffects;
 use crate::problem::Problem;
 
 /// The `place` of a signal that is the leased event.
@@ -39,10 +42,11 @@ pub(super) enum PagePlace {
 /// A turn, and the parts of its request that the host handles.
 pub(super) struct ParsedTurn {
     pub(super) turn: Turn,
-    /// Present if the client has copied its steps.
-    pub(super) steps: Option<Vec<Step>>,
-    /// Present if the wait has requests.
-    pub(super) ask: Option<AskRequest>,
+    /// The step that only the ack makes durable. The turn has a copy.
+    pub(super) last_step: Option<Step>,
+    /// The asks that have requests, by name.
+    pub(super) asks: BTreeMap<String, AskRequest>,
+    pub(super) onces: Vec<OnceEffects>,
 }
 
 pub(super) fn activation_info(
@@ -50,8 +54,15 @@ pub(super) fn activation_info(
     input: String,
     records: Page<Record, RecordPlace>,
     signals: Page<Candidate, SignalPlace>,
+    now_ms: u64,
 ) -> Result<ActivationInfo, EngineError> {
     let run = activation.run();
+    let wait_info = |wait: &Wait| OpenWaitInfo {
+        name: wait.name.clone(),
+        kind: operation_kind(wait.kind),
+        until_ms: wait.until_ms,
+        timed_out: activation.has_timed_out(wait),
+    };
     let ActivationPage { records, next: next_records, .. } = page_of_records(records)?;
     let ActivationPage { signals, next: next_signals, .. } = page_of_signals(signals)?;
     Ok(ActivationInfo {
@@ -59,12 +70,12 @@ pub(super) fn activation_info(
         workflow: run.workflow.clone(),
         input: raw(input)?,
         key_prefix: run.key_prefix(),
-        wait: run.wait.as_ref().map(|wait| OpenWaitInfo {
-            name: wait.name.clone(),
-            kind: kind_info(wait.kind),
-            until_ms: wait.until_ms,
-            timed_out: activation.has_timed_out(),
-        }),
+        step_keys: run.step_keys.clone(),
+        steps_opened: false,
+        now_ms,
+        wait: run.wait.as_ref().map(wait_info),
+        other_waits: run.other_waits.iter().map(wait_info).collect(),
+        losing_asks: run.losing_asks.iter().map(|ask| ask.name.clone()).collect(),
         cancelling: run.cancellation == Some(Cancellation::Requested),
         records,
         next_records,
@@ -109,6 +120,7 @@ fn record_info(record: Record) -> Result<RecordInfo, EngineError> {
     let mut value = None;
     let mut error = None;
     let mut answers = Vec::new();
+    let abandoned = record.is_abandoned();
     match record.kind {
         Operation::Step if record.outcome != Outcome::Succeeded => {
             error = Some(record.step_error())
@@ -119,7 +131,7 @@ fn record_info(record: Record) -> Result<RecordInfo, EngineError> {
     }
     Ok(RecordInfo {
         name: record.name,
-        kind: kind_info(record.kind),
+        kind: operation_kind(record.kind),
         state: match record.outcome {
             Outcome::Succeeded => OperationState::Succeeded,
             Outcome::Failed => OperationState::Failed,
@@ -133,6 +145,8 @@ fn record_info(record: Record) -> Result<RecordInfo, EngineError> {
         ticket: record.ticket,
         input_hash: record.input_hash,
         outcome_unknown: record.outcome_unknown,
+        abandoned,
+        duration_ms: abandoned.then_some(record.duration_ms),
     })
 }
 
@@ -142,18 +156,9 @@ fn signal_info(Candidate { place, signal }: Candidate) -> Result<SignalInfo, Eng
         kind: signal.event_type,
         data: raw(signal.json)?,
         sent_ms: signal.arrived_ms,
+        leftover: signal.left_ms.is_some(),
         ticket: signal.ticket,
     })
-}
-
-const fn kind_info(kind: Operation) -> OperationKind {
-    match kind {
-        Operation::Step => OperationKind::Step,
-        Operation::Once => OperationKind::Once,
-        Operation::Sleep => OperationKind::Sleep,
-        Operation::Receive => OperationKind::Receive,
-        Operation::Ask => OperationKind::Ask,
-    }
 }
 
 fn raw(json: String) -> Result<Box<RawValue>, EngineError> {
@@ -167,61 +172,91 @@ fn unreadable(error: serde_json::Error) -> EngineError {
 impl ParsedTurn {
     pub(super) fn new(body: TurnRequest) -> Result<Self, Problem> {
         let TurnRequest {
-            records,
-            steps,
-            replies,
-            cancellation_raised,
-            ending,
-            wait,
-            value,
-            error,
+            records, steps, last_step, replies, wait, other_waits, value, error, ..
         } = body;
-        let mut ask = None;
-        let ending = match (ending, wait) {
-            (TurnEnding::Waiting, Some(mut wait)) => {
-                ask = take_ask(&mut wait);
-                Ending::Waiting(new_wait(wait)?)
+        let has_right_waits = if body.ending == TurnEnding::Waiting {
+            wait.is_some()
+        } else {
+            wait.is_none() && other_waits.is_empty()
+        };
+        check_mistakes(&[(
+            !has_right_waits,
+            "a turn has a wait if, and only if, its ending is waiting",
+        )])?;
+        within("the length of steps", steps.len() as u64, 0..=EVENT_STEPS_MAX as u64)?;
+        let mut asks = BTreeMap::new();
+        let ending = match body.ending {
+            TurnEnding::Waiting => {
+                let waits = wait.into_iter().chain(other_waits).map(|it| new_wait(it, &mut asks));
+                Ending::Waiting(waits.collect::<Result<_, _>>()?)
             }
-            (TurnEnding::Waiting, None) | (_, Some(_)) => {
-                return Err(wrong("a turn has a wait if, and only if, its ending is waiting"));
-            }
-            (TurnEnding::Completed, None) => Ending::Completed(json_of(value)),
-            (TurnEnding::Continued, None) => Ending::Continued(json_of(value)),
-            (TurnEnding::Failed, None) => {
+            TurnEnding::Completed => Ending::Completed(json_of(value)),
+            TurnEnding::Continued => Ending::Continued(json_of(value)),
+            TurnEnding::Failed => {
                 Ending::Failed(error.unwrap_or_else(|| "the function gave no reason".to_owned()))
             }
-            (TurnEnding::Cancelled, None) => Ending::Cancelled(error),
+            TurnEnding::Cancelled => Ending::Cancelled(error),
         };
+        let mut onces = Vec::new();
+        for NewRecord { name, n_emitted, n_asks, .. } in &records {
+            if *n_emitted > 0 || *n_asks > 0 {
+                let (n_emitted, n_asks) = (*n_emitted as usize, *n_asks as usize);
+                onces.push(OnceEffects { name: name.clone(), n_emitted, n_asks });
+            }
+        }
+        let last_step = last_step.map(parse_step).transpose()?;
+        if let Some(step) = &last_step {
+            step.check().map_err(|refused| wrong(refused.to_string()))?;
+        }
+        let steps = steps.into_iter().map(parse_step).chain(last_step.clone().map(Ok));
         let reply =
             |SignalReplyRequest { ticket, reply }| SignalReply { ticket, json: json_of(reply) };
         let turn = Turn {
-            finished: records.into_iter().map(finished).collect::<Result<_, _>>()?,
+            finished: records
+                .into_iter()
+                .map(|it| finished(it, &mut asks))
+                .collect::<Result<_, _>>()?,
+            steps: steps.collect::<Result<_, _>>()?,
             replies: replies.into_iter().map(reply).collect(),
-            has_raised_cancellation: cancellation_raised,
+            has_raised_cancellation: body.cancellation_raised,
             ending,
         };
-        let steps: Vec<_> = steps.into_iter().map(parse_step).collect::<Result<_, _>>()?;
-        Ok(Self { turn, steps: (!steps.is_empty()).then_some(steps), ask })
+        Ok(Self { turn, last_step, asks, onces })
     }
 }
 
-fn finished(record: NewRecord) -> Result<Finished, Problem> {
-    use NewOperationKind::{Ask, Once, Receive, Sleep, Step};
-    let NewRecord { name, kind, value, signal, timed_out, cancelled } = record;
+fn finished(
+    record: NewRecord,
+    asks: &mut BTreeMap<String, AskRequest>,
+) -> Result<Finished, Problem> {
+    use NewOperationKind::{Ask, Once, Receive, Select, Sleep, Step};
+    let NewRecord { name, kind, value, signal, timed_out, cancelled, losers, .. } = record;
     check_name(&name)?;
     Ok(match (kind, signal, timed_out, cancelled) {
+        (Select, None, false, false) => {
+            let winner = serde_json::from_str(&json_of(value)).map_err(|_| {
+                wrong(format!("the value of the select {name:?} must be its winner's name"))
+            })?;
+            let losers =
+                losers.into_iter().map(|it| new_wait(it, asks)).collect::<Result<_, _>>()?;
+            Finished::Selected { name, winner, losers }
+        }
+        _ if !losers.is_empty() => {
+            return Err(wrong("only a select with a winner can have losers"));
+        }
         (Step, None, false, false) => Finished::Step { name },
         (Once, None, false, false) => Finished::Once { name, json: json_of(value) },
         (Receive, Some(place), false, false) => {
             Finished::Received { name, signal: signal_place(&place) }
         }
         (Receive, None, true, false) => Finished::TimedOut { name },
-        (Sleep | Receive | Ask, None, false, true) => {
+        (Sleep | Receive | Ask | Select, None, false, true) => {
             Finished::Cancelled { name, kind: operation(kind) }
         }
         _ => {
             return Err(wrong(format!(
-                "the record {name:?} must be a step, a once, a cancelled wait, or a receive with signal or timed_out"
+                "the record {name:?} must be a step, a once, a select, a cancelled wait, or a receive with signal or \
+                 timed_out"
             )));
         }
     })
@@ -243,7 +278,12 @@ fn take_ask(wait: &mut NewWaitRequest) -> Option<AskRequest> {
     })
 }
 
-fn new_wait(wait: NewWaitRequest) -> Result<NewWait, Problem> {
+/// Moves the requests of an ask into `asks`.
+fn new_wait(
+    mut wait: NewWaitRequest,
+    asks: &mut BTreeMap<String, AskRequest>,
+) -> Result<NewWait, Problem> {
+    asks.extend(take_ask(&mut wait).map(|ask| (wait.name.clone(), ask)));
     let NewWaitRequest { name, timeout_ms, until_ms, types, service, keys, .. } = wait;
     let kind = operation(wait.kind);
     let end = timeout_ms.map(|delay_ms| WaitEnd::After { delay_ms });
@@ -251,7 +291,7 @@ fn new_wait(wait: NewWaitRequest) -> Result<NewWait, Problem> {
     check_name(&name)?;
     check_mistakes(&[
         (
-            matches!(kind, Operation::Step | Operation::Once),
+            matches!(kind, Operation::Step | Operation::Once | Operation::Select),
             "a wait is a sleep, a receive or an ask",
         ),
         (
@@ -288,6 +328,7 @@ const fn operation(kind: NewOperationKind) -> Operation {
         NewOperationKind::Sleep => Operation::Sleep,
         NewOperationKind::Receive => Operation::Receive,
         NewOperationKind::Ask => Operation::Ask,
+        NewOperationKind::Select => Operation::Select,
     }
 }
 

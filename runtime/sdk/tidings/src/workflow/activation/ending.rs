@@ -4,18 +4,29 @@ use std::convert::Infallible;
 use std::mem;
 
 use tidings_types::workflow::{Cancellation, Operation};
-use tidings_workflow::{Finished, Turn};
+use tidings_workflow::{NewWait, Turn};
 
-use super::{Activation, Ending, checked};
+use super::{Activation, checked};
 use crate::failure::{Failure, FailureAction, Handled};
 use crate::outgoing::Outgoing;
 use crate::step::replay::changed_kind;
 use crate::step::run::Encoded;
+use crate::workflow::waits::Suspension;
+
+/// How an activation that is acked leaves its run.
+pub(crate) enum Ending {
+    Waiting(Vec<NewWait>),
+    /// The next generation's input.
+    Continued(String),
+    Completed(String),
+    Failed(Failure),
+    Cancelled,
+}
 
 impl Activation {
     pub(crate) fn continue_as_new(&mut self, event: &dyn Outgoing) -> Handled<Infallible> {
-        self.check_running()?;
-        self.check_reached_open_wait("`continue_as_new`")?;
+        self.waits.check_running()?;
+        self.waits.check_reached_open_wait("`continue_as_new`")?;
         let start_type = self.start_type();
         let mut key = String::new();
         event.write_key(&mut key);
@@ -28,7 +39,9 @@ impl Activation {
         let written = event.write_payload(&mut json);
         let encoded =
             written.and_then(|()| event.round_trip(&json, &mut Vec::new())).map(|()| json);
-        Err(self.suspend(Ending::Continued(checked(encoded, "the input of `continue_as_new`")?)))
+        Err(self
+            .waits
+            .suspend(Suspension::Continued(checked(encoded, "the input of `continue_as_new`")?)))
     }
 
     /// The newest version of the run's start type.
@@ -40,21 +53,23 @@ impl Activation {
 
     /// Decides how the activation ends. An error fails the attempt, and nothing is committed.
     pub(crate) fn conclude(&mut self, returned: Handled<Encoded>) -> Handled<Ending> {
-        if let Some(ending) = self.suspended.take() {
-            return Ok(ending);
+        match self.waits.take_suspension() {
+            Some(Suspension::Waiting(branches)) => return Ok(Ending::Waiting(branches)),
+            Some(Suspension::Continued(input)) => return Ok(Ending::Continued(input)),
+            None => {}
         }
-        let ending = match self.check_running().and(returned) {
+        let ending = match self.waits.check_running().and(returned) {
             Ok(encoded) => Ending::Completed(checked(encoded, "the result")?),
             Err(failure) => self.ending_after(failure)?,
         };
         if !matches!(ending, Ending::Cancelled) {
-            self.check_reached_open_wait("its end")?;
+            self.waits.check_reached_open_wait("its end")?;
         }
         Ok(ending)
     }
 
     fn ending_after(&self, failure: Failure) -> Handled<Ending> {
-        let replay = self.replay();
+        let replay = self.waits.replay();
         let is_unhandled = match failure.action() {
             FailureAction::Fatal | FailureAction::Skip => false,
             FailureAction::StepFailed => failure
@@ -74,22 +89,25 @@ impl Activation {
 
     /// The turn that ends like this.
     pub(crate) async fn turn(&mut self, ending: Ending) -> Handled<Turn> {
-        let mut steps = self.steps().finished(self.host.cx.delivery.has_steps()).await?;
-        steps.retain(|name, _| !self.replay().kinds.contains_key(name));
-        let mut finished = mem::take(&mut self.finished);
-        let waiting = if let Ending::Waiting(wait) = &ending { Some(wait) } else { None };
-        let others = finished.iter().map(|operation| (operation.name(), operation.kind()));
-        for (name, kind) in others.chain(waiting.map(|wait| (wait.name.as_str(), wait.kind))) {
-            if steps.contains_key(name) {
+        let earlier = self.waits.steps.recorded(self.host.cx.delivery.has_steps()).await?;
+        if !matches!(ending, Ending::Cancelled) {
+            self.waits.steps.check_patches(earlier)?;
+        }
+        let earlier: Vec<_> = earlier.iter().flat_map(|it| it.steps()).cloned().collect();
+        let finished = mem::take(&mut self.waits.replay().finished);
+        let waiting =
+            if let Ending::Waiting(branches) = &ending { branches.as_slice() } else { &[] };
+        let kinds = finished.iter().map(|operation| (operation.name(), operation.kind()));
+        for (name, kind) in kinds.chain(waiting.iter().map(|wait| (wait.name.as_str(), wait.kind)))
+        {
+            if kind != Operation::Step
+                && earlier.iter().any(|it| it.name == name && it.result.is_finished())
+            {
                 return Err(changed_kind(name, Operation::Step, kind));
             }
         }
-        let mut steps: Vec<_> = steps.into_values().collect();
-        steps.sort_by_key(|step| step.started_ms);
-        finished.extend(steps.iter().map(|step| Finished::Step { name: step.name.clone() }));
-        finished.sort_by_cached_key(|operation| self.steps().position(operation.name()));
-        self.host.steps = Some(steps);
-        let has_raised_cancellation = self.replay().cancellation == Some(Cancellation::Raised);
+        self.host.steps = Some(earlier);
+        let has_raised_cancellation = self.waits.replay().has_raised_cancellation();
         let ending = match ending {
             Ending::Waiting(wait) => tidings_workflow::Ending::Waiting(wait),
             Ending::Continued(input) => tidings_workflow::Ending::Continued(input),
@@ -99,6 +117,7 @@ impl Activation {
         };
         Ok(Turn {
             finished,
+            steps: self.waits.steps.finished(),
             replies: mem::take(&mut self.replies),
             has_raised_cancellation,
             ending,

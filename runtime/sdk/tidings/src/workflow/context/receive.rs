@@ -10,12 +10,13 @@ use tidings_types::workflow::{self as stored, Outcome};
 use tidings_workflow::WaitEnd;
 
 use super::Workflow;
+use super::branches::{Branch, Erased, TypedWait, branch};
 use crate::codec::{DecodeError, to_json};
 use crate::event::{Event, EventType, decode_as};
 use crate::failure::Handled;
 use crate::publish::{Request, wall_ms};
-use crate::workflow::activation::{Activation, SignalFilter, unfit};
 use crate::workflow::spec::has_version;
+use crate::workflow::waits::{Handle, SignalFilter, Wait, WaitKind, unfit};
 
 /// An event that a workflow has [received](Workflow::receive). It dereferences to that event.
 #[derive(Clone, Debug)]
@@ -50,11 +51,10 @@ pub trait Receivable: 'static {
 
 type Filter<'a, T> = Box<dyn Fn(&T) -> bool + Send + Sync + 'a>;
 
-/// A wait for a signal, from [`Workflow::receive`].
+/// A wait for a signal, from [`Workflow::receive`]. It begins when it is first awaited, alone or as a [branch](Branch).
 #[must_use = "a workflow only waits if this is awaited"]
 pub struct Receive<'a, T: Receivable> {
-    activation: &'a mut Activation,
-    name: String,
+    handle: Handle,
     filters: Vec<Filter<'a, T::Output>>,
 }
 
@@ -71,8 +71,8 @@ impl Workflow {
     ///
     /// # Errors
     /// Only if the run is [cancelled](crate::workflow#cancellation).
-    pub fn receive<T: Receivable>(&mut self, name: impl Into<String>) -> Receive<'_, T> {
-        Receive { activation: &mut self.activation, name: name.into(), filters: Vec::new() }
+    pub fn receive<'a, T: Receivable>(&self, name: impl Into<String>) -> Receive<'a, T> {
+        Receive { handle: self.handle(name.into()), filters: Vec::new() }
     }
 
     /// Answers the caller that sent a signal with `ask`. The reply may have 64 KiB, and commits with the next wait or
@@ -84,6 +84,7 @@ impl Workflow {
 
 impl<'a, T: Receivable> Receive<'a, T> {
     /// Takes only a signal for which `filter` returns `true`. Other signals stay buffered for a later `receive`.
+    /// With a filter, it can also take what the key's [previous run has left](crate::workflow#signals).
     pub fn filter(mut self, filter: impl Fn(&T::Output) -> bool + Send + Sync + 'a) -> Self {
         self.filters.push(Box::new(filter));
         self
@@ -100,30 +101,43 @@ impl<'a, T: Receivable> Receive<'a, T> {
         ReceiveWithin { receive: self, deadline: WaitEnd::At { time_ms: wall_ms(time) } }
     }
 
-    async fn run(self, deadline: Option<WaitEnd>) -> Handled<Option<T::Output>> {
-        let Self { activation, name, filters } = self;
-        let decode = |event_type: &str, json: &str, ticket: &Option<String>| {
-            let signal = Signal { event: json, name: name.clone(), ticket: ticket.clone() };
-            T::from_signal(event_type, signal)
-        };
-        let accepts = |signal: &stored::Signal| {
-            let decoded = decode(&signal.event_type, &signal.json, &signal.ticket)?;
-            Ok(filters.iter().all(|filter| filter(&decoded)))
-        };
-        let filter = SignalFilter { types: T::event_types(), accepts: &accepts };
-        let received = activation.receive(&name, filter, deadline).await;
-        let record = activation.leave(received).await;
-        activation.raise_if_cancelled(&record)?;
-        let signal = if record.outcome != Outcome::TimedOut {
-            let event_type = record.event_type.as_deref().unwrap_or_default();
-            let decoded = decode(event_type, record.json(), &record.ticket);
-            decoded.map(Some).map_err(|error| unfit(&name, &error.reason))
-        } else if deadline.is_some() {
-            Ok(None)
-        } else {
-            Err(unfit(&name, "it timed out, but the receive no longer has a timeout"))
-        };
-        Ok(activation.leave(signal).await)
+    fn signal(
+        &self,
+        event_type: &str,
+        json: &str,
+        ticket: Option<&String>,
+    ) -> Result<T::Output, DecodeError> {
+        let signal =
+            Signal { event: json, name: self.handle.name.clone(), ticket: ticket.cloned() };
+        T::from_signal(event_type, signal)
+    }
+
+    /// The recorded signal, or `None` after a timeout.
+    async fn received(&self) -> Handled<Option<T::Output>> {
+        let Handle { waits, name, .. } = &self.handle;
+        let record = self.handle.record().await;
+        waits.raise_if_cancelled(&record)?;
+        if record.outcome == Outcome::TimedOut {
+            return Ok(None);
+        }
+        let event_type = record.event_type.as_deref().unwrap_or_default();
+        let signal = self.signal(event_type, record.json(), record.ticket.as_ref());
+        Ok(Some(waits.leave(signal.map_err(|error| unfit(name, &error.reason))).await))
+    }
+}
+
+impl<T: Receivable> SignalFilter for Receive<'_, T> {
+    fn types(&self) -> Vec<EventType> {
+        T::event_types()
+    }
+
+    fn accepts(&self, signal: &stored::Signal) -> Result<bool, DecodeError> {
+        // Otherwise a double click would approve the next run.
+        if signal.left_ms.is_some() && self.filters.is_empty() {
+            return Ok(false);
+        }
+        let decoded = self.signal(&signal.event_type, &signal.json, signal.ticket.as_ref())?;
+        Ok(self.filters.iter().all(|filter| filter(&decoded)))
     }
 }
 
@@ -134,23 +148,39 @@ impl<'a, T: Receivable> ReceiveWithin<'a, T> {
     }
 }
 
-impl<'a, T: Receivable> IntoFuture for Receive<'a, T> {
-    type Output = Handled<T::Output>;
-    type IntoFuture = BoxFuture<'a, Self::Output>;
+impl<T: Receivable> TypedWait for Receive<'_, T> {
+    type Value = T::Output;
 
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async { Ok(self.run(None).await?.expect("only a timeout yields `None`")) })
+    fn wait(&self) -> Wait<'_> {
+        Wait { handle: &self.handle, kind: WaitKind::Receive { filter: self, end: None } }
+    }
+
+    async fn decode(&self) -> Handled<T::Output> {
+        let Handle { waits, name, .. } = &self.handle;
+        let signal = self.received().await?;
+        let timed_out = || unfit(name, "it timed out, but the receive no longer has a timeout");
+        Ok(waits.leave(signal.ok_or_else(timed_out)).await)
     }
 }
 
-impl<'a, T: Receivable> IntoFuture for ReceiveWithin<'a, T> {
-    type Output = Handled<Option<T::Output>>;
-    type IntoFuture = BoxFuture<'a, Self::Output>;
+impl<T: Receivable> TypedWait for ReceiveWithin<'_, T> {
+    type Value = Option<T::Output>;
 
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.receive.run(Some(self.deadline)))
+    fn wait(&self) -> Wait<'_> {
+        let Self { receive, deadline } = self;
+        Wait {
+            handle: &receive.handle,
+            kind: WaitKind::Receive { filter: receive, end: Some(*deadline) },
+        }
+    }
+
+    async fn decode(&self) -> Handled<Self::Value> {
+        self.receive.received().await
     }
 }
+
+branch!(impl['a, T: Receivable] Receive<'a, T> => T::Output, 'a);
+branch!(impl['a, T: Receivable] ReceiveWithin<'a, T> => Option<T::Output>, 'a);
 
 impl<E: Event> Receivable for E {
     type Output = Signal<E>;
@@ -191,7 +221,7 @@ impl<E> Deref for Signal<E> {
 
 impl<T: Receivable> fmt::Debug for Receive<'_, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Receive").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("Receive").field("name", &self.handle.name).finish_non_exhaustive()
     }
 }
 

@@ -231,20 +231,63 @@ async fn a_failure_does_not_wait_for_a_sibling_that_nobody_polls() {
     settled.assert_done(&["upload"]).await;
 }
 
-/// The next attempt could see the dropped step succeed.
+/// The retry's call would be fast enough, and ship what was refunded.
 #[tokio::test(start_paused = true)]
-async fn the_handlers_own_timeout_cannot_start_a_compensation() {
+async fn a_step_that_the_handlers_own_timeout_has_dropped_is_never_called_again() {
     let settled = Settled::after(|world, _, cx| {
         Box::pin(async move {
             let seconds = if world.is_first_run() { 9 } else { 0 };
             match timeout(1.secs(), cx.step("ship", |_| work(world, "ship", seconds))).await {
                 Ok(shipped) => shipped,
-                Err(_) => cx.step("refund", |_| work(world, "refund", 0)).await,
+                Err(_) => {
+                    cx.step("refund", |_| work(world, "refund", 0)).await?;
+                    world.fail_once()
+                }
             }
         })
     })
     .await;
+    settled.assert_done(&["ship", "refund"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_timeout_that_only_fails_the_attempt_lets_the_retry_call_the_step() {
+    let settled = Settled::after(|world, _, cx| {
+        Box::pin(async move {
+            let seconds = if world.is_first_run() { 9 } else { 0 };
+            timeout(1.secs(), cx.step("ship", |_| work(world, "ship", seconds))).await?
+        })
+    })
+    .await;
     settled.assert_done(&["ship", "ship"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_sees_concurrent_steps_finish_in_the_same_order() {
+    let settled = Settled::after(|world, _, cx| {
+        Box::pin(async move {
+            let cx = &*cx;
+            let quote = async |name, seconds: u64| {
+                cx.step(name, |_| async move { Handled::Ok(sleep(seconds.secs()).await) }).await?;
+                Handled::Ok(world.note(name))
+            };
+            tokio::try_join!(quote("a", 3), quote("b", 2), quote("c", 1))?;
+            world.fail_once()
+        })
+    })
+    .await;
+    settled.assert_done(&["c", "b", "a", "c", "b", "a"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_steps_timeout_postpones_that_of_its_handler() {
+    let settled = Settled::after(|world, _, cx| {
+        Box::pin(
+            async move { cx.step("ask", |_| work(world, "ask", 40)).timeout(120.secs()).await },
+        )
+    })
+    .await;
+    settled.assert_done(&["ask"]).await;
 }
 
 #[tokio::test(start_paused = true)]

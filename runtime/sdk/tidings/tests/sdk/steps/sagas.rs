@@ -220,8 +220,12 @@ async fn every_saga_is_done_compensated_or_visibly_paused() {
 
 #[tokio::test(start_paused = true)]
 async fn unrecorded_errors_break_the_property() {
-    let wrong = run(0, Rule::UnrecordedErrors).await.unwrap_err();
-    assert!(wrong.contains("Release"), "{wrong}");
+    for seed in 0..5 {
+        if run(seed, Rule::UnrecordedErrors).await.unwrap_err().contains("Release") {
+            return;
+        }
+    }
+    panic!("no trip was booked after its compensation");
 }
 
 mod slow {

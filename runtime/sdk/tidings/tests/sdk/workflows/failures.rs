@@ -59,9 +59,8 @@ async fn number(_: String) -> Handled<u64> {
 
 /// The second version of the workflow below. It ignores every error, which must not hide its mistake.
 async fn make_mistake(mistake: &str, world: &World, wf: &mut Workflow) -> Handled<String> {
-    increment(wf, "uncommitted").await?;
-    wf.emit("unsent", Told("unsent".into()));
     match mistake {
+        "early emit" => wf.emit("early", Told("early".into())),
         "renamed wait" => drop(wf.sleep("other", 1.secs()).await),
         "removed wait" => return Ok(String::new()),
         "early restart" => return wf.continue_as_new(start(mistake, "")).await,
@@ -72,7 +71,14 @@ async fn make_mistake(mistake: &str, world: &World, wf: &mut Workflow) -> Handle
         "once type" => drop(wf.once("flag", |_| Ok(7)).await),
         _ => wf.sleep("wait", 1.hours()).await?,
     }
+    increment(wf, "uncommitted").await?;
+    wf.emit("unsent", Told("unsent".into()));
     match mistake {
+        "timer" => drop(tokio::time::timeout(1.secs(), wf.receive::<Say>("x")).await),
+        "two waits" => drop(tokio::join!(wf.sleep("x", 1.secs()), wf.sleep("y", 1.secs()))),
+        "step and wait" => {
+            drop(wf.select("x", (wf.step("y", number), wf.sleep("z", 1.secs()))).await)
+        }
         "repeated" => wf.emit("wait", Told(String::new())),
         "repeated inner" => drop(wf.step("again", |_| wf.step("inner", number)).await),
         "undeclared" => drop(wf.receive::<Add>("add").await),
@@ -113,6 +119,10 @@ async fn a_mistake_pauses_its_run_until_it_is_fixed() {
     .await;
     let mut runs = Vec::new();
     for (mistake, error) in [
+        ("early emit", "the new \"early\" would run"),
+        ("timer", "the wait's own `timeout`"),
+        ("two waits", "`wf.join`"),
+        ("step and wait", "races a step against a wait"),
         ("renamed wait", "the new wait \"other\""),
         ("removed wait", "`patched`"),
         ("early restart", "reached `continue_as_new`"),

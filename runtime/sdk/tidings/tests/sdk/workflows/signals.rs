@@ -1,10 +1,11 @@
 //! A signal reaches the run that it was meant for, or nobody.
 
+use tidings::api::ProblemKind;
 use tidings::prelude::*;
 use tidings_admin::{DeadLetterSelection, NodeInternals};
 
 use super::{
-    FLOWS, Fixture, Nap, Say, Script, Stop, ann, assert_failed, group, listen, outcome, say,
+    Chat, FLOWS, Fixture, Nap, Say, Script, Stop, ann, assert_failed, group, listen, outcome, say,
 };
 
 const LISTENER: Script = script!(|_, _, wf| listen(wf, "wait").await);
@@ -33,7 +34,7 @@ async fn a_receive_takes_the_oldest_match_and_other_types_do_not_wake_it() {
 }
 
 #[tokio::test]
-async fn a_finished_runs_signals_never_reach_the_next_run() {
+async fn a_finished_runs_signals_never_reach_a_receive_without_a_filter() {
     let it = Fixture::new(LISTENER).await;
     let first = it.start("").await;
     let second = it.start("").await;
@@ -138,4 +139,66 @@ async fn a_deadline_over_a_loop_takes_only_timely_signals_after_an_outage() {
     it.deploy(0);
     it.node.advance(1.hours()).await;
     assert_eq!(outcome(&run).await, "5 6");
+}
+
+#[tokio::test]
+async fn a_leftover_passes_to_the_queued_run_that_wants_it_and_the_others_are_counted() {
+    let it = Fixture::new(script!(|_, order, wf| {
+        let paid = wf.receive::<Say>("paid").filter(|it| it.text == order.text).timeout(1.hours());
+        Ok(if paid.await?.is_some() { "shipped" } else { "cancelled" }.to_owned())
+    }))
+    .await;
+    let orders = [it.start("1").await, it.start("2").await, it.start("3").await];
+    for payment in ["3", "4", "1"] {
+        it.say(payment).await;
+    }
+    it.node.advance(1.secs()).await;
+    let later = it.start("4").await;
+    it.say("2").await;
+    for order in &orders {
+        assert_eq!(outcome(order).await, "shipped");
+    }
+    assert_eq!(it.show(&orders[2]).await.unreceived_signals, 1);
+    it.node.advance(61.mins()).await;
+    assert_eq!(outcome(&later).await, "cancelled");
+    it.node.publisher().publish_all(&[say("too"), say("late")]).await.unwrap();
+    it.idle().await;
+    let problem = it.problem(ProblemKind::UnreceivedSignals).await.unwrap();
+    assert_eq!(problem.title, "flows: 3 signals reached no run recently");
+    assert_eq!(problem.command, "tidings event show flows@9");
+    it.node.advance(25.hours()).await;
+    assert!(it.problem(ProblemKind::UnreceivedSignals).await.is_none());
+}
+
+#[tokio::test]
+async fn a_run_takes_a_redelivered_signal_once() {
+    let it = Fixture::new(script!(|_, input, wf| {
+        wf.sleep("busy", 1.hours()).await?;
+        let text = input.text + &listen(wf, "instalment").await?;
+        if text.len() == 2 {
+            return Ok(text);
+        }
+        wf.sleep("check", 1.hours()).await?;
+        wf.continue_as_new(super::start("ann", &text)).await
+    }))
+    .await;
+    let run = it.start("").await;
+    for _while_buffered_received_and_continued in 0..12 {
+        it.node.publish(say("1").with_id("payment-1")).await;
+        it.node.advance(20.mins()).await;
+    }
+    it.node.publish(say("2").with_id("payment-2")).await;
+    assert_eq!(outcome(&run).await, "12");
+}
+
+#[tokio::test]
+async fn a_message_signals_the_open_chat_or_starts_the_next() {
+    let it = Fixture::new(LISTENER).await;
+    // The chat stops listening before c, and ends after d.
+    for (id, pause) in [("a", 30), ("b", 70), ("c", 10), ("d", 600), ("e", 0)] {
+        it.node.publish(Chat { key: ann(), text: id.to_owned() }.with_id(id)).await;
+        it.node.advance(pause.secs()).await;
+    }
+    assert_eq!(it.told().await, ["a: a", "a: b", "c: c", "c: d", "e: e"]);
+    assert!(it.problem(ProblemKind::UnreceivedSignals).await.is_none());
 }

@@ -44,14 +44,21 @@ async fn an_id_names_one_run_until_a_day_after_its_end() {
 #[tokio::test]
 async fn further_starts_queue_in_order_or_are_skipped() {
     let it = Fixture::new(LISTENER).await;
-    let first = it.start("a").await;
+    it.start("a").await;
     it.start("b").await;
     let last = it.start("c").await;
     assert_eq!(last.status().await.unwrap(), RunStatus::Queued);
-    assert_failed(it.try_ask(Nap { key: ann() }).await, first.id());
+    let nap = it.node.start_workflow(FLOWS, Nap { key: ann() }).await;
+    assert_failed(it.try_ask(Nap { key: ann() }).await, "is queued");
     assert_eq!(it.calls(), ["a"]);
-    it.node.advance(73.hours()).await;
+    it.node.advance(72.hours() + 30.mins()).await;
     assert_eq!(outcome(&last).await, "timeout");
+    assert_eq!(
+        nap.status().await.unwrap(),
+        RunStatus::Waiting,
+        "other workflows' runs don't skip it"
+    );
+    assert_failed(it.try_ask(Nap { key: ann() }).await, nap.id());
     assert_eq!(it.calls(), ["a", "b", "c"]);
 }
 

@@ -50,6 +50,11 @@ impl StateMachine {
         self.topics.get(id).map(|topic| topic_view(id, topic))
     }
 
+    /// The offset of each topic's next event.
+    pub fn topic_ends(&self) -> impl Iterator<Item = (TopicId, Offset)> {
+        self.topics.iter().map(|(id, topic)| (id, topic.end))
+    }
+
     pub fn topic_name(&self, topic: TopicId) -> Option<&TopicName> {
         self.topics.get(topic).map(|found| &found.name)
     }
