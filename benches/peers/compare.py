@@ -330,11 +330,14 @@ class Orders(Deployment):
 
 
 def tidings_orders(processes: Processes, options: Options) -> Orders:
+    return orders_at(deploy_at_tidings(processes, options, "workflows.mts"))
+
+
+def orders_at(deployment: Deployment) -> Orders:
     def publish(kind: str, job: dict[str, str], **fields: str) -> Request:
         event = {"type": kind, "key": job["customer"], "data": job, **fields}
         return "/v1/topics/jobs/events", event
 
-    deployment = deploy_at_tidings(processes, options, "workflows.mts")
     wait_until(lambda: call(deployment.port, "/v1/services/jobs"))
     return Orders(
         **vars(deployment),
