@@ -23,6 +23,7 @@ const PERMISSIONS: &str = "--consume jobs=jobs --consume accounts=accounts --con
     --consume trips=trips --consume hotels=hotels --consume shelves=shelves \
     --consume subscription=subscription --consume approval=approval --consume checkout=checkout \
     --consume fanout=fanout --consume agent=agent --consume parts=parts --consume squares=squares \
+    --consume tender=tender --consume bidders=bidders --publish bidders \
     --consume scripts=scripts --publish parts --publish squares --publish scripts \
     --publish trips --publish hotels --publish shelves --consume checkouts=checkouts --consume payouts=payouts \
     --consume east=banks --consume west=banks --publish banks \

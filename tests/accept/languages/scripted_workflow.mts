@@ -49,6 +49,8 @@ async function perform(wf: Script, op: string): Promise<string> {
   switch (verb) {
     case "step":
       return wf.step(name, (idempotencyKey) => callApi(wf, name, idempotencyKey));
+    case "added":
+      return wf.step(name, (idempotencyKey) => callApi(wf, name, idempotencyKey), { added: true });
     case "big": {
       const expected = "".padEnd(Number(argument), name);
       const result = await wf.step(name, (idempotencyKey) => {
@@ -63,7 +65,7 @@ async function perform(wf: Script, op: string): Promise<string> {
     case "receive": {
       const signal = await wf.receive(name, [Signal, Question], {
         timeout: Number(argument) || undefined,
-        where: ({ text }) => rest.length === 0 || text === rest.join(" "),
+        where: rest.length === 0 ? undefined : ({ text }) => text === rest.join(" "),
       });
       if (signal?.type === Question.type) await wf.reply(signal, `re: ${signal.data.text}`);
       return signal?.data.text ?? "timeout";

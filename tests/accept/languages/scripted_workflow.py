@@ -76,8 +76,8 @@ async def interpret(wf: Workflow[int], ops: list[str], undo: list[str]) -> list[
 
 async def perform(wf: Workflow[int], verb: str, name: str, *rest: str) -> str:
     match verb:
-        case "step":
-            return await wf.step(name, partial(call, wf.key, name, name))
+        case "step" | "added":
+            return await wf.step(name, partial(call, wf.key, name, name), added=verb == "added")
         case "big":
             text = (name * int(rest[0]))[: int(rest[0])]
             result = await wf.step(name, partial(call, wf.key, name, text))
@@ -121,9 +121,8 @@ async def call(key: str, name: str, result: str, idempotency_key: str) -> str:
 
 
 async def receive(wf: Workflow[int], name: str, ms: int, text: str) -> str:
-    signal = await wf.receive(
-        name, (Signal, Question), timeout=ms / 1000 or None, where=lambda it: text in ("", it.text)
-    )
+    where = (lambda it: it.text == text) if text else None
+    signal = await wf.receive(name, (Signal, Question), timeout=ms / 1000 or None, where=where)
     if isinstance(signal, Question):
         await wf.reply(signal, f"re: {signal.text}")
     return signal.text if signal else "timeout"

@@ -105,6 +105,7 @@ async fn execute(op: &str, key: &str, wf: &mut Workflow) -> Handled<String> {
     };
     Ok(match *words {
         ["step", name] => wf.step(name, |step_key| call(key, name, step_key)).await?,
+        ["added", name] => wf.step(name, |step_key| call(key, name, step_key)).added().await?,
         ["big", name, n_chars] => {
             let text: String = name.chars().cycle().take(n_chars.parse()?).collect();
             let step = wf.step(name, |step_key| async {
@@ -162,13 +163,13 @@ async fn call(key: &str, name: &str, step_key: String) -> Handled<String> {
 }
 
 async fn receive(name: &str, ms: u64, wanted: Option<&str>, wf: &mut Workflow) -> Handled<String> {
-    let receive = wf.receive::<Either<Signal, Question>>(name).filter(|received| {
-        let text = match received {
-            Either::Left(signal) => &signal.text,
-            Either::Right(question) => &question.text,
-        };
-        wanted.is_none_or(|wanted| wanted == text)
-    });
+    let mut receive = wf.receive::<Either<Signal, Question>>(name);
+    if let Some(wanted) = wanted {
+        receive = receive.filter(move |received| match received {
+            Either::Left(signal) => signal.text == wanted,
+            Either::Right(question) => question.text == wanted,
+        });
+    }
     let received =
         if ms == 0 { Some(receive.await?) } else { receive.timeout(ms.millis()).await? };
     Ok(match received {

@@ -247,7 +247,7 @@ pub(super) fn queued_and_forced_cancellations_run_no_code(it: &Deployment) {
 pub(super) fn a_deploy_may_add_and_reorder_steps(it: &Deployment) {
     let run = Script::new(it, "reordered").start("step a, step b, receive c 0");
     run.wait_until_it_is("waiting");
-    run.deploy("step b, step new, patched p, receive c 0, patched q, step a");
+    run.deploy("step b, added new, patched p, receive c 0, patched q, step a");
     run.signal("go");
     assert_eq!(run.result(), json!(["b", "new", "false", "go", "true", "a"]));
     assert_eq!(run.calls(), ["a", "b", "new"]);

@@ -268,8 +268,13 @@ async fn a_retry_sees_concurrent_steps_finish_in_the_same_order() {
         Box::pin(async move {
             let cx = &*cx;
             let quote = async |name, seconds: u64| {
-                cx.step(name, |_| async move { Handled::Ok(sleep(seconds.secs()).await) }).await?;
-                Handled::Ok(world.note(name))
+                cx.step(name, |_| async move {
+                    sleep(seconds.secs()).await;
+                    Handled::Ok(())
+                })
+                .await?;
+                world.note(name);
+                Handled::Ok(())
             };
             tokio::try_join!(quote("a", 3), quote("b", 2), quote("c", 1))?;
             world.fail_once()

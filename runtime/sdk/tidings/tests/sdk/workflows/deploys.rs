@@ -41,7 +41,8 @@ async fn between_two_waits_a_step_may_be_removed_or_added_but_not_renamed() {
         let step = async |name: &'static str, seconds: u64| {
             let call = |_| async move {
                 sleep(seconds.secs()).await;
-                Handled::Ok(world.note(&format!("{} {name}", key)))
+                world.note(&format!("{key} {name}"));
+                Handled::Ok(())
             };
             wf.step(name, call).await
         };
@@ -53,7 +54,12 @@ async fn between_two_waits_a_step_may_be_removed_or_added_but_not_renamed() {
             (_, "removed") => step("pack", 2).await?,
             (_, "renamed") => drop(tokio::try_join!(step("charge card", 1), step("pack", 2))?),
             _ => {
-                wf.step("audit", |_| ready(Handled::Ok(world.note("audit")))).added().await?;
+                wf.step("audit", |_| {
+                    world.note("audit");
+                    ready(Handled::Ok(()))
+                })
+                .added()
+                .await?;
                 step("charge card", 1).await?;
             }
         }

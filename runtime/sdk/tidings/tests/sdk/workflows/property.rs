@@ -56,7 +56,7 @@ impl Service for Generated {
 
 impl Generated {
     async fn run(&mut self, start: Start, wf: &mut Workflow) -> Handled<String> {
-        let case = &self.0[&start.key];
+        let case = self.0.get(&start.key).unwrap();
         case.traces.lock().unwrap().push(Vec::new());
         let is_new_version = case.draw(2) == 0;
         let mut program = SplitMix::new(case.seed);
@@ -211,7 +211,7 @@ async fn check(seeds: std::ops::Range<u64>) {
         [Change::Nothing, Change::Renames, Change::Patches, Change::Removes, Change::Adds];
     let new_case = |seed: u64| Case {
         seed,
-        change: changes[(seed / 2 % 5) as usize],
+        change: *changes.get((seed / 2 % 5) as usize).unwrap(),
         chance: Mutex::new(SplitMix::new(!seed)),
         traces: Mutex::default(),
         effects: Mutex::default(),

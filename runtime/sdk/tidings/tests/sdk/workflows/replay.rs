@@ -104,7 +104,10 @@ async fn a_deploy_may_reorder_steps_and_patch_waits_but_keeps_deadlines() {
     let it = Fixture::new(script!(|world, _, wf| {
         let is_new = world.version() == 1;
         for name in if is_new { ["b", "new", "a"] } else { ["a", "b", "old"] } {
-            let step = wf.step(name, |_| ready(Handled::Ok(world.note(name))));
+            let step = wf.step(name, |_| {
+                world.note(name);
+                ready(Handled::Ok(()))
+            });
             if name == "new" { step.added() } else { step }.await?;
         }
         if is_new && wf.patched("before").await? {

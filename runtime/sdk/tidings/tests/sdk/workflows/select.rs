@@ -98,7 +98,10 @@ async fn join_runs_steps_first_and_raises_the_first_listed_failure_at_the_end() 
         if input.key != "ann" {
             return child(world, input, wf).await;
         }
-        let mail = wf.step("mail", |_| async { Handled::Ok(world.note("mail")) });
+        let mail = wf.step("mail", |_| async {
+            world.note("mail");
+            Handled::Ok(())
+        });
         let (post, (), said) = wf
             .join((wf.ask("post", FLOWS, start("post", "1")), mail, wf.receive::<Say>("said")))
             .await?;
