@@ -170,7 +170,8 @@ export function activityOf(run) {
   const { status, wait, event, behind } = run;
   if (isFinished(status)) return `Ended after ${runTime(run.since_ms - run.started_ms)}`;
   const step = event?.step && `“${printable(event.step)}”`;
-  if (status === 'paused') return step ? `Paused at step ${step}` : 'Waiting for an operator or a deploy';
+  if (status === 'paused')
+    return step ? `Paused at step ${step}` : 'Waiting for an operator or a deploy';
   if (status === 'retrying') return step ? `Retrying step ${step}` : 'Waiting for a retry';
   if (behind) return `Queued behind run ${behind}`;
   if (wait) return [wait, ...(run.other_waits ?? [])].map(waitText).join('; ');
@@ -194,7 +195,9 @@ export function deadlineOf({ status, wait, other_waits: others = [], event }) {
   if (status === 'paused') return null;
   if (status === 'retrying') return event?.retry_at_ms ? `Retries ${due(event.retry_at_ms)}` : null;
   if (!wait) return null;
-  const [first] = [wait, ...others].filter((it) => it.until_ms).sort((a, b) => (a.until_ms ?? 0) - (b.until_ms ?? 0));
+  const [first] = [wait, ...others]
+    .filter((it) => it.until_ms)
+    .sort((a, b) => (a.until_ms ?? 0) - (b.until_ms ?? 0));
   if (!first?.until_ms) return 'No timeout';
   return `${first.kind === 'sleep' ? 'Wakes' : 'Times out'} ${due(first.until_ms)}`;
 }
