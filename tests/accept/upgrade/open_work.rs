@@ -75,6 +75,16 @@ struct RecordedAsks {
     timeouts_s: Vec<u64>,
 }
 
+impl RecordedRuns {
+    /// Whether this key's parent may have failed at its deadline, and so may cancel it at any moment.
+    fn may_be_orphan(&self, key: &str) -> bool {
+        let parent = self.runs.iter().find(|run| key.strip_suffix("-child") == Some(&run.key));
+        parent.and_then(|run| run.deadline.as_ref()).is_some_and(|deadline| {
+            Deadline::new(self.recorded_ms, deadline.after_s).0 < SystemTime::now()
+        })
+    }
+}
+
 /// Calls `finish` with each version's recording of this name: once with its data directory, and once with its backup.
 fn for_each_copy<T: DeserializeOwned>(name: &str, finish: impl Fn(&T, Node)) {
     for fixture in Fixture::all() {
@@ -102,10 +112,11 @@ fn finish_runs(language: Language, name: &str) {
         program.env("TIDINGS_CREDENTIAL_FILE", node.data.with_file_name("secret"));
         let _program = start_beside(&node, program);
 
-        for run in &recorded.runs {
+        let runs = || recorded.runs.iter().filter(|run| !recorded.may_be_orphan(&run.key));
+        for run in runs() {
             act(&node, run);
         }
-        for run in &recorded.runs {
+        for run in runs() {
             let mut endings = vec![run.ending.clone()];
             if let Some(RecordedDeadline { after_s, status }) = &run.deadline {
                 let deadline = Deadline::new(recorded.recorded_ms, *after_s);
@@ -117,7 +128,7 @@ fn finish_runs(language: Language, name: &str) {
             });
         }
         node.wait_until_settled();
-        for (key, calls) in &recorded.calls {
+        for (key, calls) in recorded.calls.iter().filter(|(key, _)| !recorded.may_be_orphan(key)) {
             assert_eq!(&calls_of(&node, key), calls, "the steps of {key}");
         }
         assert_eq!(node.json("/v1/dead")["dead_letters"], json!([]));
