@@ -369,7 +369,7 @@ pub(super) fn a_newer_entry_stops_only_its_key(language: Language) {
     it.wait_for_group(SERVICE, |group| group["keyed_state"]["unreadable"]["keys"] == MAPS.len());
     assert_eq!(Script::new(it, "bystander").start("step a").result(), json!(["a"]));
     let error = it.get("/v1/services/scripts")["keyed_state"]["unreadable"]["error"].to_string();
-    assert_contains(&error, "has version 2");
+    assert_contains(&error, "has version 3");
     assert_contains(&error, "upgrade tidings");
     assert_eq!(stored(), before);
     for run in &runs {
@@ -382,7 +382,7 @@ fn entries(run: &Script<'_>, map: &str) -> Value {
     run.it.post("/v1/services/scripts/state/entries", &query)["entries"].take()
 }
 
-/// Stores a map's entries again with version 2, as a newer engine would.
+/// Stores a map's entries again with version 3, as a newer engine would.
 fn raise_entry_versions(run: &Script<'_>, map: &str) {
     let mut set = json!({});
     for entry in entries(run, map).as_array().unwrap() {
@@ -395,7 +395,7 @@ fn raise_entry_versions(run: &Script<'_>, map: &str) {
         let grant = run.it.post("/v1/services/scripts/lease", &json!({"plan": plan}));
         grant["events"][0].get("token").cloned().ok_or(grant)
     });
-    let ack = json!({"token": token, "outcome": "ack", "maps": {map: {"version": 2, "set": set}}});
+    let ack = json!({"token": token, "outcome": "ack", "maps": {map: {"version": 3, "set": set}}});
     run.it.post("/v1/services/scripts/report", &json!({"outcomes": [ack]}));
-    becomes(PATIENCE, json!(2), || entries(run, map)[0]["version"].take());
+    becomes(PATIENCE, json!(3), || entries(run, map)[0]["version"].take());
 }

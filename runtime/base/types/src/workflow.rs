@@ -577,7 +577,8 @@ impl Restart {
     pub fn of_timer(name: &str) -> Option<Self> {
         let (run_token, numbers) = name.strip_prefix(RESTART_TIMER_PREFIX)?.split_once(':')?;
         let (n_kept, at_ms) = numbers.split_once(':')?;
-        let (n_kept, at_ms) = (n_kept.parse().ok()?, at_ms.parse().ok()?);
+        let n_kept = n_kept.parse().ok()?;
+        let at_ms = at_ms.parse().ok()?;
         Some(Self { run_token: run_token.to_owned(), n_kept, at_ms })
     }
 

@@ -38,7 +38,7 @@ struct State {
     missed: BTreeSet<u64>,
     /// Whether the handler is running because a step has had its turn.
     is_in_turn: bool,
-    /// Starts once the handler is idle and no step waits.
+    /// Runs beside the handler, once that is idle and no step waits.
     idle_task: Option<BoxFuture<'static, ()>>,
 }
 
@@ -73,7 +73,9 @@ impl Driver {
     ) -> impl Future<Output = Handled<T>> {
         let mut probe: Option<Arc<Probe>> = None;
         let mut n_busy_polls = 0;
+        let mut idle_task: Option<BoxFuture<'static, ()>> = None;
         poll_fn(move |task| {
+            idle_task.take_if(|it| it.poll_unpin(task).is_ready());
             loop {
                 probe.take_if(|probe| !probe.task.will_wake(task.waker()));
                 let polled = match &probe {
@@ -101,7 +103,12 @@ impl Driver {
                     task.waker().wake_by_ref();
                 } else {
                     n_busy_polls = 0;
-                    state.next_turn();
+                    if !state.next_turn()
+                        && let Some(started) = state.idle_task.take()
+                    {
+                        idle_task = Some(started);
+                        task.waker().wake_by_ref();
+                    }
                     // A parked step's waker may lead nowhere, and then nothing else would end its turn.
                     if state.needs_idle() {
                         task.waker().wake_by_ref();
@@ -152,7 +159,7 @@ impl Driver {
         (state.is_in_turn && !state.granted.contains(&id)) || state.missed.contains(&id)
     }
 
-    pub(crate) fn spawn_when_idle(&self, task: BoxFuture<'static, ()>) {
+    pub(crate) fn run_when_idle(&self, task: BoxFuture<'static, ()>) {
         self.0.lock().idle_task = Some(task);
     }
 }
@@ -177,8 +184,9 @@ impl State {
             || self.idle_task.is_some()
     }
 
-    /// Ends the current turn, and begins the next. A step that has missed its turn queues again when it is polled.
-    fn next_turn(&mut self) {
+    /// Ends the current turn, and begins the next if a step waits for one. A step that has missed its turn queues again
+    /// when it is polled.
+    fn next_turn(&mut self) -> bool {
         self.missed.append(&mut self.granted);
         let next = self.queue.first_key_value().map(|(&(turn, _), _)| turn);
         self.is_in_turn = next.is_some_and(|turn| turn != Turn::Call);
@@ -187,15 +195,7 @@ impl State {
             self.granted.insert(id);
             waker.wake();
         }
-        if next.is_none()
-            && let Some(task) = self.idle_task.take()
-        {
-            #[expect(
-                clippy::disallowed_methods,
-                reason = "the attempt awaits the same commit, and reports its error"
-            )]
-            tokio::spawn(task);
-        }
+        next.is_some()
     }
 }
 

@@ -1,5 +1,7 @@
-// Generated workflows under crashes and mixed versions: each run matches an uninterrupted run whose steps finish in the
-// same order, or pauses without an extra effect. `REPLAY_CASES` and `REPLAY_SEED` choose the cases.
+// Generated workflows under crashes and mixed versions.
+//
+// Each run matches an uninterrupted run whose steps finish in the same order, or pauses without an extra effect.
+// `REPLAY_CASES` and `REPLAY_SEED` choose the cases.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";

@@ -84,7 +84,8 @@ impl Runs<'_> {
 
     fn successor(&self, old: &Run, id: String) -> Run {
         let starter = Starter { origin: old.origin.clone(), caller: String::new(), parent: None };
-        let (topic, kind) = (old.topic.clone(), old.workflow.clone());
+        let topic = old.topic.clone();
+        let kind = old.workflow.clone();
         Run {
             input: old.input.clone(),
             caller: old.caller.clone(),
@@ -118,7 +119,8 @@ impl Runs<'_> {
 
     /// Copies the next slice of the first pages and of all chunks, unless the new run has them all.
     async fn copy_journal(&mut self, old: &Run, new: &Run, n_pages: u64) -> Result {
-        let (source, target) = (prefix_of(old), prefix_of(new));
+        let source = prefix_of(old);
+        let target = prefix_of(new);
         let last =
             NameRange { is_reversed: true, limit: 1, ..NameRange::with_prefix(target.clone()) };
         let last = self.cx.reader.page(JOURNAL_MAP, last).await?.entries.pop();

@@ -136,6 +136,7 @@ fn parsed(schema: &str, body: &Value) -> String {
         "RecordStepRequest" => print::<api::RecordStepRequest>(json),
         "Report" => print::<api::ReportRequest>(json),
         "ResetRequest" => print::<api::ResetRequest>(json),
+        "RestartRunRequest" => print::<api::RestartRunRequest>(json),
         "RetireRequest" => print::<api::RetireRequest>(json),
         "RetryRequest" => print::<api::RetryRequest>(json),
         "RunSelector" => print::<api::RunSelector>(json),

@@ -341,7 +341,7 @@ impl CallSteps {
     /// Lets a workflow's result wait for the ack. It is committed before the next call, or once the function is idle.
     pub(super) fn record_later(&self, record: Step, now_ms: u64) -> Step {
         let (record, commit) = self.commits.lock().defer(record, now_ms);
-        self.active.driver.spawn_when_idle(commit.map(drop).boxed());
+        self.active.driver.run_when_idle(commit.map(drop).boxed());
         self.note_recorded(&record);
         record
     }

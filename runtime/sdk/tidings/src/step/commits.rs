@@ -71,7 +71,8 @@ impl Commits {
     /// The commit of the `Running` records of all calls without a record.
     pub(super) fn commit_starts(&mut self) -> impl Future<Output = Committed<()>> + use<> {
         if !self.unrecorded.is_empty() {
-            let (log, earlier) = (self.log.clone(), self.starts.take());
+            let log = self.log.clone();
+            let earlier = self.starts.take();
             let records = mem::take(&mut self.unrecorded).into_values();
             let starts = async move {
                 if let Some(earlier) = earlier {
@@ -94,7 +95,8 @@ impl Commits {
             record.duration_ms = self.last_end_ms - record.started_ms;
         }
         let copy = record.result.is_finished().then(|| record.clone());
-        let (log, starts) = (self.log.clone(), self.commit_starts());
+        let log = self.log.clone();
+        let starts = self.commit_starts();
         let commit = async move {
             starts.await?;
             log.record(record).await

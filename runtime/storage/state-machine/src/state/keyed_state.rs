@@ -28,6 +28,7 @@ use tidings_types::layout::records::Records;
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
+use tidings_types::version::ClusterVersion;
 
 use crate::state::asks::creation::TransactionAsks;
 use crate::state::dead_letters::{self, forget_topic};
@@ -35,6 +36,7 @@ use crate::state::groups::table::{Group, group_mut};
 use crate::state::keyed_state::entries::write_entries;
 use crate::state::keyed_state::large_states::LargeStates;
 use crate::state::keyed_state::totals::StateTotals;
+use crate::state::keyed_state::unreceived::UnreceivedSignals;
 use crate::state::subscriptions::{check_emitted, emit_records};
 use crate::state::topics::append::{append_records, check_records};
 use crate::state::{StateMachine, asks, cancellations, passed_over};
@@ -88,7 +90,7 @@ pub(crate) fn apply_key_transactions(
         }
         if let Some(write) = write {
             totals.count(&key, &write, timers.len());
-            unreceived::note(state, group, &write, &events);
+            note_unreceived(state, group, &write, &events);
             large_states.note(&key, &write.row);
             cancelled_timers.retain(|it| {
                 it.key != key || timers.iter().any(|timer| it.timer.is_same_as(timer))
@@ -341,5 +343,29 @@ fn check_reset(state: &StateMachine, group: GroupId, emits: ReplayEmits) -> Resu
 pub(crate) fn delete_state(group: GroupId, effects: &mut Vec<Effect>) {
     for table in [Table::State(group), Table::Entries(group), Table::Timers(group)] {
         effects.push(Effect::Write(StoreWrite::DeleteRange { table, keys: KeyRange::ALL }));
+    }
+}
+
+impl StateMachine {
+    /// `None` if the group has dropped no signal for a day before `now_ms`.
+    pub fn unreceived_signals(&self, group: GroupId, now_ms: u64) -> Option<UnreceivedSignals> {
+        self.added.unreceived.get(&group).copied().filter(|it| it.is_recent(now_ms))
+    }
+}
+
+/// Counts the signals that a key's transaction has dropped.
+fn note_unreceived(
+    state: &mut StateMachine,
+    group: GroupId,
+    write: &RowWrite,
+    events: &[SettledEvent],
+) {
+    let before = state.unreceived_signals(group, state.wall_ms);
+    if state.version >= ClusterVersion::SECOND
+        && let Some(counted) = UnreceivedSignals::after(before, write, events, state.wall_ms)
+    {
+        let StateMachine { added, groups, .. } = state;
+        added.unreceived.retain(|group, _| groups.contains_key(group));
+        added.unreceived.insert(group, counted);
     }
 }

@@ -99,7 +99,8 @@ pub(super) fn show(detail: &RunDetail) -> String {
 
 /// What a restart has begun, or would begin.
 pub(super) fn restart(done: &RestartedRunInfo) -> String {
-    let (id, kept) = (printable(&done.id), count_noun(done.kept, "operation"));
+    let id = printable(&done.id);
+    let kept = count_noun(done.kept, "operation");
     let mut paragraphs = vec![match &done.new_id {
         Some(new_id) => {
             format!("restarted run {id} as run {}, which replays {kept}", printable(new_id))

@@ -200,7 +200,8 @@ impl ParsedTurn {
         let mut onces = Vec::new();
         for NewRecord { name, n_emitted, n_asks, .. } in &records {
             if *n_emitted > 0 || *n_asks > 0 {
-                let (n_emitted, n_asks) = (*n_emitted as usize, *n_asks as usize);
+                let n_emitted = *n_emitted as usize;
+                let n_asks = *n_asks as usize;
                 onces.push(OnceEffects { name: name.clone(), n_emitted, n_asks });
             }
         }

@@ -20,7 +20,8 @@ impl Workflow {
         name: impl Into<String>,
         mut branches: B,
     ) -> BoxFuture<'a, Handled<B::Winner>> {
-        let (waits, name) = (&*self.activation.waits, name.into());
+        let waits = &*self.activation.waits;
+        let name = name.into();
         Box::pin(async move {
             let erased = branches.erased();
             let names: Vec<_> = erased.iter().map(|branch| branch.name.to_owned()).collect();

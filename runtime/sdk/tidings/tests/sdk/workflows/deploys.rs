@@ -37,7 +37,8 @@ async fn a_renamed_step_pauses_its_run_until_the_rollback() {
 #[tokio::test(start_paused = true)]
 async fn between_two_waits_a_step_may_be_removed_or_added_but_not_renamed() {
     let it = Fixture::new(script!(|world, input, wf| {
-        let (key, wf) = (input.key.as_str(), &*wf);
+        let key = input.key.as_str();
+        let wf = &*wf;
         let step = async |name: &'static str, seconds: u64| {
             let call = |_| async move {
                 sleep(seconds.secs()).await;

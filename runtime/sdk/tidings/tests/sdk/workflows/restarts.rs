@@ -121,8 +121,8 @@ async fn a_repeated_restart_repeats_no_effect() {
     assert!(it.problem(ProblemKind::FailedRuns).await.is_some());
 
     it.deploy(1);
-    let (runs, latest) =
-        (it.node.admin().runs(), RestartRunRequest { key: ann(), ..from("label") });
+    let runs = it.node.admin().runs();
+    let latest = RestartRunRequest { key: ann(), ..from("label") };
     let new_id = runs.restart(&group(), latest.clone(), None).await.unwrap().new_id.unwrap();
     for _ in 0..2 {
         let forced = RestartRunRequest { force: true, ..from("label") };

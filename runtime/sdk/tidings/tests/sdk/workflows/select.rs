@@ -250,7 +250,8 @@ async fn a_step_that_a_failure_has_held_back_never_pauses_a_retry() {
                 _ => Ok(()),
             }
         };
-        let (outer, flaky) = (wf.step("outer", outer), wf.step("flaky", flaky));
+        let outer = wf.step("outer", outer);
+        let flaky = wf.step("flaky", flaky);
         tokio::try_join!(outer.into_future(), branch, flaky.into_future())?;
         Ok(String::new())
     }))
@@ -312,8 +313,8 @@ async fn a_cancelled_select_or_join_waits_for_all_its_children_first() {
 #[tokio::test]
 async fn a_deploy_may_add_a_branch_but_not_remove_the_winner() {
     let it = Fixture::new(script!(|world, _, wf| {
-        let (late, said) =
-            (wf.sleep("late", 5.hours()), wf.receive::<Say>("said").filter(|_| false));
+        let late = wf.sleep("late", 5.hours());
+        let said = wf.receive::<Say>("said").filter(|_| false);
         if world.version() == 1 {
             wf.select("first", (late, said, wf.sleep("added", 1.hours()))).await?;
         } else {
@@ -345,7 +346,8 @@ async fn every_replay_of_a_race_of_steps_books_the_same_winner() {
                     Handled::Ok(name.to_owned())
                 })
             };
-            let (mut slow, mut fast) = (quote("slow", 2), quote("fast", 1));
+            let mut slow = quote("slow", 2);
+            let mut fast = quote("fast", 1);
             let winner = match input.text.as_str() {
                 "select" => wf.select("race", vec![slow, fast]).await?.1,
                 _ => {

@@ -1,13 +1,9 @@
 //! Counts the signals that a group's workflow runs have dropped, so that operators see the loss.
 
 use serde::{Deserialize, Serialize};
-use tidings_types::id::GroupId;
 use tidings_types::layout::key_transactions::{RowWrite, SettledEvent};
 use tidings_types::offset::TopicOffset;
-use tidings_types::version::ClusterVersion;
 use tidings_types::workflow::{JOURNAL_MAP, UNRECEIVED_PREFIX};
-
-use crate::state::StateMachine;
 
 /// A count ends once this time has passed without a further signal.
 const COUNTED_FOR_MS: u64 = 24 * 3_600_000;
@@ -22,32 +18,21 @@ pub struct UnreceivedSignals {
     last_ms: u64,
 }
 
-impl StateMachine {
-    /// `None` if the group has dropped no signal for a day before `now_ms`.
-    pub fn unreceived_signals(&self, group: GroupId, now_ms: u64) -> Option<UnreceivedSignals> {
-        self.added.unreceived.get(&group).copied().filter(|it| now_ms < it.last_ms + COUNTED_FOR_MS)
+impl UnreceivedSignals {
+    /// The count once a key's transaction has dropped more; `None` if it has dropped no signal.
+    pub(super) fn after(
+        before: Option<Self>,
+        write: &RowWrite,
+        events: &[SettledEvent],
+        now_ms: u64,
+    ) -> Option<Self> {
+        let n_signals = n_dropped(write)?.saturating_add(before.map_or(0, |it| it.n_signals));
+        Some(Self { n_signals, last_event: events.last()?.position, last_ms: now_ms })
     }
-}
 
-/// Counts the signals that a key's transaction has dropped.
-pub(super) fn note(
-    state: &mut StateMachine,
-    group: GroupId,
-    write: &RowWrite,
-    events: &[SettledEvent],
-) {
-    let (Some(n_new), Some(last)) = (n_dropped(write), events.last()) else { return };
-    if state.version < ClusterVersion::SECOND {
-        return;
+    pub(super) const fn is_recent(&self, now_ms: u64) -> bool {
+        now_ms < self.last_ms + COUNTED_FOR_MS
     }
-    let last_ms = state.wall_ms;
-    let n_before = state.unreceived_signals(group, last_ms).map_or(0, |it| it.n_signals);
-    let n_signals = n_before.saturating_add(n_new);
-    let StateMachine { added, groups, .. } = state;
-    added.unreceived.retain(|group, _| groups.contains_key(group));
-    added
-        .unreceived
-        .insert(group, UnreceivedSignals { n_signals, last_event: last.position, last_ms });
 }
 
 fn n_dropped(write: &RowWrite) -> Option<u64> {
