@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::backlog::WaitInfo;
-use crate::fields::{is_false, present};
+use crate::fields::{is_false, null_as_default, present};
 use crate::open_enum::open_enum;
 use crate::progress::ProgressInfo;
 
@@ -348,16 +348,16 @@ pub struct RestartRunRequest {
     /// The name of the first operation to run again. Give exactly one of `from`, `from_start` and `from_end`.
     pub from: Option<String>,
     /// Keeps no record.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub from_start: bool,
     /// Keeps every record.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub from_end: bool,
     /// Restarts a run although it may have compensated for a failure or a cancellation.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub force: bool,
     /// Changes nothing.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub dry_run: bool,
 }
 
