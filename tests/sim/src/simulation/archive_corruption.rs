@@ -36,6 +36,12 @@ impl Simulation {
         self.stats.corrupted_archive_files += 1;
     }
 
+    /// Whether a node has found a corrupted file of its archive, and cannot read those events yet.
+    pub(crate) fn is_repairing_archive(&self) -> bool {
+        let mut replicas = self.corrupted_topics.values().filter_map(|&at| self.node(at).replica());
+        replicas.any(|replica| !replica.reader().archive().suspects().is_empty())
+    }
+
     /// Scrubs the nodes whose archive was corrupted, and names one that has not healed yet.
     pub(crate) fn unrepaired_archive(&self) -> Option<String> {
         self.corrupted_topics.values().find_map(|&at| {

@@ -375,7 +375,10 @@ impl Simulation {
 
     /// Checks that no event waits without a reason.
     pub(crate) fn check_progress(&mut self) {
-        if !self.admin.is_idle() || !self.scheduling.poison_events.is_empty() {
+        if !self.admin.is_idle()
+            || !self.scheduling.poison_events.is_empty()
+            || self.is_repairing_archive()
+        {
             self.disturb();
         }
         let Some(from_us) = self.quiet_from_us() else { return };
