@@ -38,7 +38,7 @@ struct State {
     missed: BTreeSet<u64>,
     /// Whether the handler is running because a step has had its turn.
     is_in_turn: bool,
-    /// Runs beside the handler, once that is idle and no step waits.
+    /// Runs beside the handler, once the handler is idle and no step waits.
     idle_task: Option<BoxFuture<'static, ()>>,
 }
 
@@ -75,7 +75,11 @@ impl Driver {
         let mut n_busy_polls = 0;
         let mut idle_task: Option<BoxFuture<'static, ()>> = None;
         poll_fn(move |task| {
-            idle_task.take_if(|it| it.poll_unpin(task).is_ready());
+            if let Some(running) = &mut idle_task
+                && running.poll_unpin(task).is_ready()
+            {
+                idle_task = None;
+            }
             loop {
                 probe.take_if(|probe| !probe.task.will_wake(task.waker()));
                 let polled = match &probe {
@@ -103,10 +107,9 @@ impl Driver {
                     task.waker().wake_by_ref();
                 } else {
                     n_busy_polls = 0;
-                    if !state.next_turn()
-                        && let Some(started) = state.idle_task.take()
-                    {
-                        idle_task = Some(started);
+                    state.next_turn();
+                    if state.granted.is_empty() && state.idle_task.is_some() {
+                        idle_task = state.idle_task.take();
                         task.waker().wake_by_ref();
                     }
                     // A parked step's waker may lead nowhere, and then nothing else would end its turn.
@@ -184,9 +187,8 @@ impl State {
             || self.idle_task.is_some()
     }
 
-    /// Ends the current turn, and begins the next if a step waits for one. A step that has missed its turn queues again
-    /// when it is polled.
-    fn next_turn(&mut self) -> bool {
+    /// Ends the current turn, and begins the next. A step that has missed its turn queues again when it is polled.
+    fn next_turn(&mut self) {
         self.missed.append(&mut self.granted);
         let next = self.queue.first_key_value().map(|(&(turn, _), _)| turn);
         self.is_in_turn = next.is_some_and(|turn| turn != Turn::Call);
@@ -195,7 +197,6 @@ impl State {
             self.granted.insert(id);
             waker.wake();
         }
-        next.is_some()
     }
 }
 
