@@ -360,12 +360,18 @@ fn note_unreceived(
     write: &RowWrite,
     events: &[SettledEvent],
 ) {
-    let before = state.unreceived_signals(group, state.wall_ms);
-    if state.version >= ClusterVersion::SECOND
-        && let Some(counted) = UnreceivedSignals::after(before, write, events, state.wall_ms)
-    {
-        let StateMachine { added, groups, .. } = state;
-        added.unreceived.retain(|group, _| groups.contains_key(group));
-        added.unreceived.insert(group, counted);
+    let Some(n_dropped) = unreceived::n_dropped(write) else { return };
+    let Some(last) = events.last() else { return };
+    if state.version < ClusterVersion::SECOND {
+        return;
     }
+    let n_before = state.unreceived_signals(group, state.wall_ms).map_or(0, |it| it.n_signals);
+    let counted = UnreceivedSignals {
+        n_signals: n_before.saturating_add(n_dropped),
+        last_event: last.position,
+        last_ms: state.wall_ms,
+    };
+    let StateMachine { added, groups, .. } = state;
+    added.unreceived.retain(|group, _| groups.contains_key(group));
+    added.unreceived.insert(group, counted);
 }

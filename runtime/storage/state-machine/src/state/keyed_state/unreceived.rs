@@ -1,7 +1,7 @@
 //! Counts the signals that a group's workflow runs have dropped, so that operators see the loss.
 
 use serde::{Deserialize, Serialize};
-use tidings_types::layout::key_transactions::{RowWrite, SettledEvent};
+use tidings_types::layout::key_transactions::RowWrite;
 use tidings_types::offset::TopicOffset;
 use tidings_types::workflow::{JOURNAL_MAP, UNRECEIVED_PREFIX};
 
@@ -15,27 +15,17 @@ pub struct UnreceivedSignals {
     /// The latest event that has dropped one: the signal itself, or the event that ended its run.
     pub last_event: TopicOffset,
     /// In milliseconds since 1970.
-    last_ms: u64,
+    pub(super) last_ms: u64,
 }
 
 impl UnreceivedSignals {
-    /// The count once a key's transaction has dropped more; `None` if it has dropped no signal.
-    pub(super) fn after(
-        before: Option<Self>,
-        write: &RowWrite,
-        events: &[SettledEvent],
-        now_ms: u64,
-    ) -> Option<Self> {
-        let n_signals = n_dropped(write)?.saturating_add(before.map_or(0, |it| it.n_signals));
-        Some(Self { n_signals, last_event: events.last()?.position, last_ms: now_ms })
-    }
-
     pub(super) const fn is_recent(&self, now_ms: u64) -> bool {
         now_ms < self.last_ms + COUNTED_FOR_MS
     }
 }
 
-fn n_dropped(write: &RowWrite) -> Option<u64> {
+/// The signals that a write reports as dropped, if any.
+pub(super) fn n_dropped(write: &RowWrite) -> Option<u64> {
     let journal = write.entries.as_ref()?.writes.maps.get(JOURNAL_MAP)?;
     let counts = journal.entries.iter().filter(|(name, _)| name.starts_with(UNRECEIVED_PREFIX));
     let counts =
