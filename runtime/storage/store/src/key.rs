@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes, BytesMut};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::store::{KeyRange, MoveTable, Table};
 
@@ -10,6 +10,10 @@ pub(crate) const PREFIX_BYTES: usize = Table::State(GroupId::new(0)).prefix().le
 
 /// The key that follows the keys of all tables.
 pub(crate) const END: Bytes = Bytes::from_static(&[u8::MAX]);
+
+/// The key that follows the keys of all state tables, which come first.
+pub(crate) const STATES_END: Bytes = Bytes::from_static(&[2]);
+const _: () = assert!(Table::State(GroupId::new(0)).prefix()[0] == 1);
 
 /// A key in a map in memory, which sorts like its bytes. Most comparisons end in the inline copy of its first bytes,
 /// and so spare a cache miss.
@@ -64,6 +68,18 @@ impl TableKey {
 /// The key with its prefix, in memory of its own.
 pub(crate) fn full(table: Table, key: &[u8]) -> Bytes {
     [&table.prefix()[..], key].concat().into()
+}
+
+/// The keys with their prefix. They share one allocation.
+pub(crate) fn all_full(table: Table, keys: &[Bytes]) -> Vec<MapKey> {
+    let mut chunk = BytesMut::with_capacity(keys.iter().map(|key| PREFIX_BYTES + key.len()).sum());
+    let mut full_keys = Vec::with_capacity(keys.len());
+    for key in keys {
+        chunk.put_slice(&table.prefix());
+        chunk.put_slice(key);
+        full_keys.push(MapKey::new(chunk.split().freeze()));
+    }
+    full_keys
 }
 
 /// The key within its table.

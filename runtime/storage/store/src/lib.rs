@@ -23,6 +23,8 @@ mod direction;
 
 mod range_set;
 
+mod hashed_states;
+
 mod write_batch;
 
 mod exported_page;

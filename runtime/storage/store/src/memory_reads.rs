@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tidings_types::store::Table;
 
-use crate::key::{self, MapKey};
+use crate::key;
 use crate::store::Store;
 
 impl Store {
@@ -21,7 +21,6 @@ impl Store {
     ///
     /// The applier waits meanwhile, so there should be few keys.
     pub fn get_in_memory(&self, table: Table, keys: &[Bytes]) -> Option<Vec<Option<Bytes>>> {
-        let keys: Vec<_> = keys.iter().map(|key| MapKey::new(key::full(table, key))).collect();
-        Some(self.get_buffered(&keys).ok()?.value)
+        Some(self.get_buffered(&key::all_full(table, keys)).ok()?.value)
     }
 }

@@ -6,6 +6,7 @@ use std::iter;
 use std::ops::Range;
 
 use bytes::Bytes;
+use parking_lot::MutexGuard;
 use tidings_types::id::GroupId;
 use tidings_types::offset::LogIndex;
 use tidings_types::store::{KeyRange, Table};
@@ -13,7 +14,7 @@ use tidings_types::store::{KeyRange, Table};
 use crate::direction::Direction;
 use crate::error::StoreError;
 use crate::key::{self, MapKey};
-use crate::layers::Base;
+use crate::layers::{Base, Layers};
 use crate::store::Store;
 use crate::view::{Page, PageLimits, Scan, View};
 use crate::write_batch::WriteBatch;
@@ -22,6 +23,9 @@ use crate::write_batch::WriteBatch;
 const EXCERPT_SPARE_ROWS: usize = 128;
 /// The number of rows that a scan without a limit on its rows first expects.
 const EXCERPT_ROWS_MAX: usize = 1024;
+/// The hashed states that a listing sorts at a time. That takes about a millisecond, and outruns any applier, which
+/// gets the lock for one entry in between.
+const SORT_PIECE_ROWS: usize = if cfg!(test) { 8 } else { 2_048 };
 
 /// The result of a read. It has every write of the entries up to `applied`, and no write of a later entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,8 +53,7 @@ impl Store {
         table: Table,
         keys: &[Bytes],
     ) -> Result<Read<Vec<Option<Bytes>>>, StoreError> {
-        let keys: Vec<_> = keys.iter().map(|key| MapKey::new(key::full(table, key))).collect();
-        self.get_keys(&keys)
+        self.get_keys(&key::all_full(table, keys))
     }
 
     /// The row of a key, and the value of each of these [store keys](tidings_types::layout::entries::store_key).
@@ -76,8 +79,10 @@ impl Store {
             return self.get_buffered(keys);
         }
         let _pinned = self.pin_pages();
-        let (base, buffered) =
-            self.base_with(|buffer| keys.iter().map(|key| buffer.get(key)).collect::<Vec<_>>())?;
+        let (base, buffered) = {
+            let layers = self.layers();
+            (layers.base()?, layers.buffer.batch.get_all(keys))
+        };
         let values = self.read(&base, None, |view| {
             let rows = keys.iter().zip(buffered);
             rows.map(|(key, buffered)| buffered.map_or_else(|| view.get(key), Ok)).collect()
@@ -93,8 +98,8 @@ impl Store {
         let layers = self.layers();
         let Base { applied, frozen, file, .. } = layers.base()?;
         let mut values = Vec::with_capacity(keys.len());
-        for key in keys {
-            match layers.buffer.batch.get(key).or_else(|| frozen.as_ref()?.batch.get(key)) {
+        for (key, buffered) in keys.iter().zip(layers.buffer.batch.get_all(keys)) {
+            match buffered.or_else(|| frozen.as_ref()?.batch.get(key)) {
                 Some(value) => values.push(value),
                 None if file.is_none() => values.push(None),
                 None => return Err(StoreError::WouldBlock),
@@ -177,10 +182,12 @@ impl Store {
         // One further row shows that the range has more.
         let n_values_max = limits.n_rows_max.saturating_add(1);
         loop {
-            let (base, ((excerpt, complete), buffered_row)) = self.base_with(|buffer| {
-                let excerpt = buffer.excerpt(keys, direction, n_copied, n_values_max);
-                (excerpt, row_key.and_then(|key| buffer.get(key)))
-            })?;
+            let layers = self.sorted_layers(keys)?;
+            let base = layers.base()?;
+            let buffer = &layers.buffer.batch;
+            let (excerpt, complete) = buffer.excerpt(keys, direction, n_copied, n_values_max);
+            let buffered_row = row_key.and_then(|key| buffer.get(key));
+            drop(layers);
             if self.is_memory_only && (base.file.is_some() || base.frozen.is_some()) {
                 return Err(StoreError::WouldBlock);
             }
@@ -211,9 +218,17 @@ impl Store {
         }
     }
 
-    fn base_with<T>(&self, copy: impl FnOnce(&WriteBatch) -> T) -> Result<(Base, T), StoreError> {
-        let layers = self.layers();
-        Ok((layers.base()?, copy(&layers.buffer.batch)))
+    /// Locks the layers at a moment when the write buffer has this range in order. States are sorted in small pieces,
+    /// between which the applier gets the lock.
+    fn sorted_layers(&self, keys: &Range<Bytes>) -> Result<MutexGuard<'_, Layers>, StoreError> {
+        let mut layers = self.layers();
+        while keys.start < key::STATES_END && !layers.buffer.batch.sort_states(SORT_PIECE_ROWS) {
+            if self.is_memory_only {
+                return Err(StoreError::WouldBlock);
+            }
+            MutexGuard::bump(&mut layers);
+        }
+        Ok(layers)
     }
 
     fn read<T>(

@@ -112,6 +112,8 @@ impl Store {
         let mut layers = self.layers();
         layers.applied = entry.index;
         if entry.index > layers.coverage().complete {
+            let writes: Vec<_> = writes.into_iter().collect();
+            layers.buffer.batch.prefetch(&writes);
             for write in writes {
                 layers.buffer.batch.push(write);
                 layers.buffer.last = Some(entry);
