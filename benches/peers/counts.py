@@ -24,7 +24,15 @@ from typing import Any
 
 from delay import delay_loopback
 from order_load import STEADY_RATE, Load, Options, Tidings, generate_orders, when_ready
-from processes import Processes, cpu_us, leave_network, n_wake_ups, proportional_mib, wait_until
+from processes import (
+    Processes,
+    cpu_us,
+    leave_network,
+    n_wake_ups,
+    proportional_mib,
+    thread_cpu_us,
+    wait_until,
+)
 from report import report
 
 Figures = Iterator[tuple[str, float]]
@@ -70,11 +78,13 @@ class Meter:
 
     def read(self) -> dict[str, float]:
         cpu = {role: sum(map(cpu_us, pids)) for role, pids in self.roles.items()}
+        [leader] = self.roles["leader"]
         n_bytes, n_segments = received()
         status = self.leader.get("/v1/status")
         return {
             "CPU of all processes, µs": sum(cpu.values()),
             **{f"CPU of the {role}, µs": used for role, used in cpu.items()},
+            "CPU of the leader's PubSub thread, µs": thread_cpu_us(leader, "tidings-pubsub"),
             "wake-ups of the nodes": sum(map(n_wake_ups, self.nodes)),
             "log entries": max(node["applied_index"] for node in status["nodes"]),
             "TCP segments with data": sum(n_segments.values()),
@@ -120,6 +130,15 @@ def bulk(cluster: Tidings, options: Options) -> Figures:
     yield "bytes to a service against a follower", ratio
     time.sleep(IDLE_SECONDS)
     yield "heap of the nodes, MiB", sum(proportional_mib(pid, "Pss_Anon") for pid in meter.nodes)
+
+
+def counter(cluster: Tidings, options: Options) -> Figures:
+    load = Load(cluster, "counts", ["read-counts"])
+    counters = [client.process.pid for client in cluster.counters()]
+    load.run(options.events // 4, 0)
+    meter = meter_of(cluster, load, counters=counters)
+    yield "events/s", load.run(options.events, 0).events_per_second
+    yield from meter.per_event(options.events).items()
 
 
 def instances(cluster: Tidings, options: Options) -> Figures:
@@ -199,7 +218,7 @@ def print_figures(workload: str, figures: dict[str, dict[str, list[float]]]) -> 
 
 
 def main() -> None:
-    workloads = {it.__name__: it for it in (bulk, instances, hop, latency, schemas)}
+    workloads = {it.__name__: it for it in (bulk, counter, instances, hop, latency, schemas)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("builds", type=os.path.abspath, nargs="+", help="release builds of tidings")
     parser.add_argument("--only", choices=workloads, nargs="+", default=list(workloads))

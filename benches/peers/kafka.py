@@ -104,6 +104,8 @@ def serve_kafka(processes: Processes, n_brokers: int, options: Options) -> tuple
     """Starts brokers, and returns their addresses and the ids of their processes."""
     folder = Path(processes.folder, "kafka")
     create = [sys.executable, KAFKA, "create", folder, f"--brokers={n_brokers}"]
+    if options.sync:
+        create.append("log.flush.interval.messages=1")
     brokers = subprocess.check_output(create, text=True).strip()
     servers = [
         processes.spawn(
@@ -196,6 +198,7 @@ def parse_options() -> Options:
     parser.add_argument("--seconds", type=float, default=5, help="of each round")
     parser.add_argument("--warm-up", type=float, help="in seconds; by default twenty rounds")
     parser.add_argument("--commit-ms", type=int, default=100, help="of Kafka Streams")
+    parser.add_argument("--sync", action="store_true", help="let Kafka sync each write to disk")
     parser.add_argument("--server-jvm", default=SERVER_JVM, help="the options of Kafka's brokers")
     parser.add_argument("--client-jvm", default=CLIENT_JVM, help="the options of Kafka's clients")
     options = parser.parse_args()

@@ -76,6 +76,13 @@ def cpu_us(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2) * 1e6
 
 
+def thread_cpu_us(pid: int, name: str) -> float:
+    """The CPU time of a process's threads with this name."""
+    tasks = Path(f"/proc/{pid}/task").iterdir()
+    named = [task for task in tasks if (task / "comm").read_text().strip() == name]
+    return sum(int((task / "schedstat").read_text().split()[0]) for task in named) / 1000
+
+
 def memory_mib(pid: int, field: str) -> float:
     status = Path(f"/proc/{pid}/status").read_text()
     return int(status.split(f"{field}:")[1].split()[0]) / 1024

@@ -3,7 +3,7 @@
 //! A client prints `ready`, answers each line of its standard input with one line, and ends with that input. All times
 //! are microseconds of the monotonic clock, which the processes of a machine share.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -142,7 +142,7 @@ async fn publish(publisher: &Publisher, path: &Path) -> Result<(), CliError> {
 /// Prints the time of the last event, the p99 and the longest latency since the last report, and the sum of the counts.
 async fn report(meter: &SharedMeter) -> Result<(), CliError> {
     while let Some([n_events]) = next_numbers::<1>().await? {
-        while meter.lock().n_received() < n_events {
+        while meter.lock().n_received < n_events {
             sleep(POLL_INTERVAL).await;
         }
         let mut meter = meter.lock();
@@ -159,10 +159,9 @@ async fn report(meter: &SharedMeter) -> Result<(), CliError> {
 /// The events that a reader has received. A redelivered event counts once.
 #[derive(Default)]
 struct Meter {
-    /// All events with a lower number have arrived.
-    first_missing: u64,
-    /// The numbers above `first_missing` that have arrived.
-    later: HashSet<u64>,
+    /// One bit for each number that has arrived, as in the Java twin.
+    received: Vec<u64>,
+    n_received: u64,
     last_us: u64,
     latencies_us: Vec<u64>,
     /// The highest count of each key.
@@ -170,17 +169,16 @@ struct Meter {
 }
 
 impl Meter {
-    fn n_received(&self) -> u64 {
-        self.first_missing + self.later.len() as u64
-    }
-
     fn receive(&mut self, number: u64, sent_us: u64) {
-        if number < self.first_missing || !self.later.insert(number) {
+        let word_idx = (number / 64) as usize;
+        let bit = 1 << (number % 64);
+        self.received.resize(self.received.len().max(word_idx + 1), 0);
+        let word = self.received.get_mut(word_idx).expect("it was just added");
+        if *word & bit != 0 {
             return;
         }
-        while self.later.remove(&self.first_missing) {
-            self.first_missing += 1;
-        }
+        *word |= bit;
+        self.n_received += 1;
         self.last_us = now_us();
         self.latencies_us.push(self.last_us.saturating_sub(sent_us));
     }
@@ -266,7 +264,7 @@ mod tests {
         for number in [0, 2, 0, 2, 1, 2, 5] {
             meter.receive(number, 0);
         }
-        assert_eq!(meter.n_received(), 4);
+        assert_eq!(meter.n_received, 4);
         assert_eq!(meter.latencies_us.len(), 4);
     }
 }
