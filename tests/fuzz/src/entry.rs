@@ -7,6 +7,7 @@ use tidings_types::layout::emitted_asks::asks_in;
 use tidings_types::layout::entry::{EntryBuilder, EntryData, SectionKind};
 use tidings_types::layout::headers;
 use tidings_types::layout::key_transactions::KeyTransactions;
+use tidings_types::layout::merged_transaction::MergedTransaction;
 use tidings_types::layout::records::{Event, Records, RecordsBuilder};
 use tidings_types::layout::reply::{Reply, answered_ticket};
 use tidings_types::layout::row::Row;
@@ -50,6 +51,12 @@ fn look_into(kind: SectionKind, body: Bytes) {
                 }
                 section.transactions.iter().for_each(|it| asks(&it.emitted));
                 assert_eq!(KeyTransactions::parse(section.encode()), Ok(section));
+            }
+        }
+        SectionKind::MergedTransaction => {
+            if let Ok(transaction) = MergedTransaction::parse(body) {
+                asks(&transaction.emitted);
+                assert_eq!(MergedTransaction::parse(transaction.encode()), Ok(transaction));
             }
         }
         SectionKind::Command => {

@@ -17,6 +17,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::{EntryData, Section, SectionKind};
 use tidings_types::layout::frame::FrameHeader;
 use tidings_types::layout::key_transactions::KeyTransactions;
+use tidings_types::layout::merged_transaction::MergedTransaction;
 use tidings_types::layout::records::Records;
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::timer::FiredTimer;
@@ -130,6 +131,9 @@ fn compressible_records(Section { kind, body, .. }: &Section) -> Option<Vec<Byte
         SectionKind::KeyTransactions => {
             let transactions = KeyTransactions::parse(body.clone()).ok()?.transactions;
             Some(transactions.into_iter().flat_map(|it| it.emitted).collect())
+        }
+        SectionKind::MergedTransaction => {
+            Some(MergedTransaction::parse(body.clone()).ok()?.emitted)
         }
         SectionKind::Command => match Command::parse(body).ok()? {
             Command::AddDeadLetter { dead_letter, emitted, .. } => Some(

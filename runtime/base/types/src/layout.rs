@@ -49,6 +49,7 @@ pub mod entry_change;
 
 pub mod journal;
 pub mod key_transactions;
+pub mod merged_transaction;
 
 pub mod scheduled;
 

@@ -13,6 +13,7 @@ use tidings_types::layout::cell_command::CellCommand;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::key_transactions::{KeyTransaction, KeyTransactions};
+use tidings_types::layout::merged_transaction::MergedTransaction;
 use tidings_types::layout::records::Records;
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::layout::transfer::MoveCommand;
@@ -65,7 +66,9 @@ fn need(proposal: &Proposal) -> Need {
     };
     match proposal.kind {
         SectionKind::Records => Need::Growth,
-        SectionKind::Acks | SectionKind::Transaction => Need::Delivery,
+        SectionKind::Acks | SectionKind::Transaction | SectionKind::MergedTransaction => {
+            Need::Delivery
+        }
         // The dispatcher proposes no larger row on a full disk.
         SectionKind::KeyTransactions => match KeyTransactions::parse(proposal.body.clone()) {
             Ok(section) if section.transactions.iter().all(is_removal) => Need::Relief,
@@ -236,6 +239,10 @@ fn writer_of(proposal: &Proposal) -> Option<(Writer, bool)> {
             (transaction.group, sections.iter().any(|it| it.is_scheduled() || it.is_reply()))
         }
         SectionKind::KeyTransactions => (KeyTransactions::parse(body).ok()?.group, true),
+        SectionKind::MergedTransaction => {
+            let transaction = MergedTransaction::parse(body).ok()?;
+            (transaction.group, !transaction.writes.is_empty())
+        }
         SectionKind::Command => match Command::parse(&body).ok()? {
             Command::Schedule { records } => {
                 return Some((Writer::Topic(Records::parse(records.body).ok()?.topic), true));

@@ -193,9 +193,10 @@ impl ProposalQueue {
         }
         let reply_to = match proposal.kind {
             SectionKind::Records => ReplyTo::Records(proposal.token),
-            SectionKind::Acks | SectionKind::Transaction | SectionKind::KeyTransactions => {
-                ReplyTo::Outcome(proposal.token)
-            }
+            SectionKind::Acks
+            | SectionKind::Transaction
+            | SectionKind::KeyTransactions
+            | SectionKind::MergedTransaction => ReplyTo::Outcome(proposal.token),
             SectionKind::Command if is_dead_letter(&proposal) => ReplyTo::Outcome(proposal.token),
             SectionKind::Command => ReplyTo::Command(proposal.token),
         };

@@ -18,6 +18,7 @@ use tidings_types::version::{ClusterVersion, UnknownVersion};
 
 use crate::state::asks::spill;
 use crate::state::erasures::erased_keys::ErasedKeys;
+use crate::state::keyed_state::merged;
 use crate::state::replays::marks::LIMIT_EVERY_ENTRIES;
 use crate::state::topics::append;
 use crate::state::{
@@ -91,6 +92,9 @@ impl StateMachine {
                 }
                 SectionKind::KeyTransactions => {
                     refusal(keyed_state::apply_key_transactions(self, section.at, body, effects))
+                }
+                SectionKind::MergedTransaction => {
+                    refusal(merged::apply_merged_transaction(self, section.at, body, effects))
                 }
                 SectionKind::Command => {
                     Some(command::apply(self, section.at, &body, entry.stored_ms, effects))

@@ -224,6 +224,7 @@ impl Model {
             SectionKind::Acks => self.apply_acks(body),
             SectionKind::Transaction => self.apply_transaction(at, body),
             SectionKind::KeyTransactions => unreachable!("the model has no stateful groups"),
+            SectionKind::MergedTransaction => unreachable!("the model merges nothing"),
             SectionKind::Command => {
                 let reply = self.apply_command(at, &body);
                 self.effects.push(Effect::CommandApplied { section: self.n_sections, reply });

@@ -103,6 +103,8 @@ pub enum SectionKind {
     Command = 4,
     /// See [`key_transactions`](super::key_transactions).
     KeyTransactions = 5,
+    /// See [`merged_transaction`](super::merged_transaction). It needs cluster version 2.
+    MergedTransaction = 6,
 }
 
 impl SectionKind {
@@ -113,6 +115,7 @@ impl SectionKind {
             3 => Some(Self::Transaction),
             4 => Some(Self::Command),
             5 => Some(Self::KeyTransactions),
+            6 => Some(Self::MergedTransaction),
             _ => None,
         }
     }

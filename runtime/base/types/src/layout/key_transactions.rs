@@ -72,7 +72,14 @@ impl SettledEvent {
         matches!(self.kind, AckKind::Ignored)
     }
 
-    fn read(reader: &mut ByteReader) -> Result<Self, Malformed> {
+    pub(super) fn put(&self, bytes: &mut BytesMut) {
+        bytes.put_u32_le(self.position.topic.get());
+        bytes.put_u64_le(self.position.offset.get());
+        bytes.put_u32_le(self.type_hash.get());
+        bytes.put_u8(self.kind as u8);
+    }
+
+    pub(super) fn read(reader: &mut ByteReader) -> Result<Self, Malformed> {
         let position = TopicOffset::new(TopicId::new(reader.u32()?), Offset::new(reader.u64()?));
         let type_hash = TypeHash::new(reader.u32()?);
         let kind = match reader.u8()? {
@@ -146,6 +153,30 @@ impl RowWrite {
             (!writes.is_empty()).then(|| Box::new(EntryChange { before, after, writes: stored }));
         Ok(Self { old_bytes, old_timers, row: replace_maps(row, &maps), entries })
     }
+
+    /// The bytes by which it makes the state of its group larger; 0 if it does not.
+    pub fn growth_bytes(&self, key: &[u8]) -> u64 {
+        let Self { old_bytes, row, entries, .. } = self;
+        let with_key = |n_bytes: usize| if n_bytes == 0 { 0 } else { (key.len() + n_bytes) as u64 };
+        let before =
+            with_key(*old_bytes as usize) + entries.as_ref().map_or(0, |it| it.before.n_bytes);
+        let after = with_key(row_bytes(row)) + entries.as_ref().map_or(0, |it| it.after.n_bytes);
+        after.saturating_sub(before)
+    }
+
+    /// Encodes everything but the change of entries.
+    pub(super) fn put_row(&self, bytes: &mut BytesMut) {
+        bytes.put_u32_le(self.old_bytes);
+        put_timers(&self.old_timers, bytes);
+        bytes.put_u32_le(u32::try_from(self.row.len()).expect("the size of a section limits it"));
+        bytes.put_slice(&self.row);
+    }
+
+    pub(super) fn read_row(reader: &mut ByteReader) -> Result<Self, Malformed> {
+        let old_bytes = reader.u32()?;
+        let old_timers = read_timers(reader.u8()?, reader)?;
+        Ok(Self { old_bytes, old_timers, row: reader.length_prefixed()?, entries: None })
+    }
 }
 
 /// Rewrites a deletion to name each map that it clears, if the key also has reserved maps.
@@ -163,13 +194,7 @@ fn sparing_reserved(writes: &EntryWrites, old_maps: &[MapTotals]) -> EntryWrites
 impl KeyTransaction {
     /// The bytes by which it makes the state of its group larger; 0 if it does not.
     pub fn growth_bytes(&self) -> u64 {
-        let Some(RowWrite { old_bytes, row, entries, .. }) = &self.write else { return 0 };
-        let with_key =
-            |n_bytes: usize| if n_bytes == 0 { 0 } else { (self.key.len() + n_bytes) as u64 };
-        let before =
-            with_key(*old_bytes as usize) + entries.as_ref().map_or(0, |it| it.before.n_bytes);
-        let after = with_key(row_bytes(row)) + entries.as_ref().map_or(0, |it| it.after.n_bytes);
-        after.saturating_sub(before)
+        self.write.as_ref().map_or(0, |write| write.growth_bytes(&self.key))
     }
 
     /// Its size in a section. The emitted events are its last bytes.
@@ -200,19 +225,13 @@ impl KeyTransaction {
         bytes.put_u16_le(short(self.key.len()));
         bytes.put_slice(&self.key);
         bytes.put_u16_le(short(self.events.len()));
-        for &SettledEvent { position, type_hash, kind } in &self.events {
-            bytes.put_u32_le(position.topic.get());
-            bytes.put_u64_le(position.offset.get());
-            bytes.put_u32_le(type_hash.get());
-            bytes.put_u8(kind as u8);
+        for event in &self.events {
+            event.put(bytes);
         }
         bytes.put_u8(self.write.as_ref().map_or(0, |write| 1 + u8::from(write.entries.is_some())));
-        if let Some(RowWrite { old_bytes, old_timers, row, entries }) = &self.write {
-            bytes.put_u32_le(*old_bytes);
-            put_timers(old_timers, bytes);
-            bytes.put_u32_le(long(row.len()));
-            bytes.put_slice(row);
-            entries.iter().for_each(|change| change.put(bytes));
+        if let Some(write) = &self.write {
+            write.put_row(bytes);
+            write.entries.iter().for_each(|change| change.put(bytes));
         }
         bytes.put_u16_le(short(self.emitted.len()));
         for section in &self.emitted {
@@ -229,12 +248,10 @@ impl KeyTransaction {
         let write = match reader.u8()? {
             0 => None,
             writes @ (1 | 2) => {
-                let old_bytes = reader.u32()?;
-                let old_timers = read_timers(reader.u8()?, reader)?;
-                let row = reader.length_prefixed()?;
+                let write = RowWrite::read_row(reader)?;
                 let entries =
                     if writes == 2 { Some(Box::new(EntryChange::read(reader)?)) } else { None };
-                Some(RowWrite { old_bytes, old_timers, row, entries })
+                Some(RowWrite { entries, ..write })
             }
             _ => return Err(reader.malformed("unknown kind of write")),
         };

@@ -138,6 +138,14 @@ impl RecordsBuilder {
         }
     }
 
+    /// Appends the events of a section for which [`joinable_topic`] has a topic.
+    pub fn join(&mut self, section: &[u8]) {
+        let (mut header, events) = section.split_at(RECORDS_HEADER_BYTES);
+        header.advance(size_of::<u32>());
+        self.n_events += header.get_u32_le();
+        self.bytes.put_slice(events);
+    }
+
     pub(super) fn mark_reply(&mut self) {
         self.flags |= FLAG_REPLY;
     }
@@ -219,6 +227,16 @@ pub fn records_bytes(section: &[u8]) -> usize {
 /// Whether an encoded section has one of these flags, without parsing it.
 pub fn has_flag(section: &[u8], flags: u8) -> bool {
     section.get(CODEC_AT + 1).is_some_and(|found| found & flags != 0)
+}
+
+/// The topic of an encoded section whose events can [join](RecordsBuilder::join) those of other sections: it is
+/// uncompressed, and has no flags.
+pub fn joinable_topic(section: &[u8]) -> Option<TopicId> {
+    let mut header = section.get(..RECORDS_HEADER_BYTES)?;
+    if header.get(CODEC_AT..CODEC_AT + 2)? != [CODEC_NONE, 0] {
+        return None;
+    }
+    Some(TopicId::new(header.get_u32_le()))
 }
 
 /// The uncompressed size of the sections that a handler has emitted.
@@ -327,6 +345,11 @@ impl Records {
         }
     }
 
+    /// Whether both have the same header, and so almost certainly the same events.
+    pub fn has_header_of(&self, other: &Self) -> bool {
+        self.crc == other.crc && self.header() == other.header()
+    }
+
     /// The header of the uncompressed section.
     fn header(&self) -> [u8; RECORDS_HEADER_BYTES] {
         encode_header(self.topic, self.n_events, self.producer, self.sequence, self.flags, self.crc)
@@ -429,6 +452,16 @@ impl Records {
             Err(_) => return self.clone(),
         };
         Self { body, decompressed: None, ..*self }
+    }
+
+    /// A copy that does not keep the rest of its log entry in memory, and stays compressed if it is.
+    #[must_use]
+    pub fn copied(&self) -> Self {
+        Self {
+            body: Bytes::copy_from_slice(&self.body),
+            decompressed: self.decompressed.clone(),
+            ..*self
+        }
     }
 
     /// Appends the uncompressed section. If this section fails [`Records::check`], so does the result.
@@ -613,6 +646,11 @@ impl Event {
     /// The ordering key; empty if the event has no key.
     pub fn key(&self) -> &[u8] {
         self.part(self.kind_end, self.key_end)
+    }
+
+    /// The key, sharing the section's memory.
+    pub fn key_bytes(&self) -> Bytes {
+        self.body.slice(self.kind_end as usize..self.key_end as usize)
     }
 
     /// The headers, encoded as in [`headers`](super::headers).

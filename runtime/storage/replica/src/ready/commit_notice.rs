@@ -97,9 +97,10 @@ impl Consensus {
 fn urgency_of(data: &EntryData) -> Urgency {
     let urgencies = data.sections.iter().map(|section| match section.kind {
         SectionKind::Records => Urgency::None,
-        SectionKind::Acks | SectionKind::Transaction | SectionKind::KeyTransactions => {
-            Urgency::WaitingFollowers
-        }
+        SectionKind::Acks
+        | SectionKind::Transaction
+        | SectionKind::KeyTransactions
+        | SectionKind::MergedTransaction => Urgency::WaitingFollowers,
         SectionKind::Command => Urgency::All,
     });
     urgencies.max().unwrap_or(Urgency::None)

@@ -12,6 +12,7 @@ use tidings_types::layout::cell_command::{CellCommand, Received};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::key_transactions::KeyTransactions;
+use tidings_types::layout::merged_transaction::MergedTransaction;
 use tidings_types::layout::records::Records;
 
 use crate::apply::command;
@@ -39,6 +40,13 @@ pub(super) fn find(state: &mut StateMachine, kind: SectionKind, body: Bytes, eff
             Effect::OutcomeRefused { topic, .. } => refused_topics.insert(*topic),
             _ => continue,
         };
+    }
+    if kind == SectionKind::MergedTransaction
+        && effects.is_empty()
+        && let Ok(refused) = MergedTransaction::parse(body.clone())
+    {
+        keys.extend(refused.writes.iter().map(|(key, _)| KeyDigest::of(key)));
+        refused_topics.extend(refused.events.iter().map(|event| event.position.topic));
     }
     let step_key = dropped_step_key(state, kind, &body, effects);
     let has_only_offsets = || {

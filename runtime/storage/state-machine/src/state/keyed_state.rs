@@ -8,6 +8,7 @@ mod entries;
 #[cfg(test)]
 mod keyed_state_test;
 pub(crate) mod large_states;
+pub(crate) mod merged;
 pub(crate) mod totals;
 pub(crate) mod unreceived;
 
@@ -18,7 +19,8 @@ use bytes::Bytes;
 use tidings_types::attachment::Attachment;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::layout::acks::{AckKind, Exception, ack_ranges};
+use tidings_types::layout::acks::{AckKind, AckRange, Exception, ack_ranges};
+use tidings_types::layout::cancellation::CancelledTimer;
 use tidings_types::layout::command::ReplayEmits;
 use tidings_types::layout::key_transactions::{
     EMITTED_HEADER_BYTES, KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite,
@@ -54,11 +56,10 @@ pub(crate) fn apply_key_transactions(
 ) -> Result<(), Refused> {
     let section = KeyTransactions::parse(body).map_err(|_| Refused::Malformed)?;
     let KeyTransactions { group, epoch, transactions } = section;
-    let found = state.groups.get(&group).filter(|found| found.epoch == epoch);
-    let Some(mut totals) = found.and_then(|found| found.state) else { return Ok(()) };
-    let mut large_states = found.map(|found| found.large_states.clone()).unwrap_or_default();
-    let mut cancelled_timers = found.map(|it| it.cancellations.timers.clone()).unwrap_or_default();
-    let mut handles_own_events = state.groups().handles_own_events(group);
+    if state.groups.get(&group).is_none_or(|found| found.epoch != epoch) {
+        return Ok(());
+    }
+    let Some(mut summary) = StateSummary::of(state, group) else { return Ok(()) };
     let mut end = at as usize + KEY_TRANSACTIONS_HEADER_BYTES;
     let mut settled: Vec<SettledEvent> = Vec::with_capacity(transactions.len());
     // Most transactions write a row, and have one effect for each emitted section.
@@ -83,51 +84,114 @@ pub(crate) fn apply_key_transactions(
                 dead_letters::add_emitted(state, group, at, records, effects);
                 continue;
             }
-            handles_own_events = handles_own_events || handles_any(state, group, records);
+            summary.note_emitted(state, records);
             asks.apply_section(state, group, records, effects, |state, effects| {
                 emit_records(state, at, records, group, effects);
             });
         }
         if let Some(write) = write {
-            totals.count(&key, &write, timers.len());
             note_unreceived(state, group, &write, &events);
-            large_states.note(&key, &write.row);
-            cancelled_timers.retain(|it| {
-                it.key != key || timers.iter().any(|timer| it.timer.is_same_as(timer))
-            });
-            write_row(group, key, write, &timers, effects);
+            summary.write(key, write, &timers, effects);
         }
         settled.extend(events);
     }
-    let ignored = settled.iter().filter(|event| event.is_ignored());
-    passed_over::note(state, group, ignored.map(|event| (event.position, event.type_hash)));
-    let found = group_mut(&mut state.groups, group).expect("just found");
-    found.state = Some(totals);
-    found.large_states = large_states;
-    found.cancellations.timers = cancelled_timers;
-    found.handles_own_events = handles_own_events;
+    summary.store(state);
+    settle(state, group, &settled, &settled_ranges(&settled), effects);
+    Ok(())
+}
+
+/// What a stateful group knows about its rows, while a section changes them.
+struct StateSummary {
+    group: GroupId,
+    totals: StateTotals,
+    large_states: LargeStates,
+    cancelled_timers: Vec<CancelledTimer>,
+    handles_own_events: bool,
+}
+
+impl StateSummary {
+    /// `None` unless the group is stateful.
+    fn of(state: &StateMachine, group: GroupId) -> Option<Self> {
+        let found = state.groups.get(&group)?;
+        Some(Self {
+            group,
+            totals: found.state?,
+            large_states: found.large_states.clone(),
+            cancelled_timers: found.cancellations.timers.clone(),
+            handles_own_events: state.groups().handles_own_events(group),
+        })
+    }
+
+    fn note_emitted(&mut self, state: &StateMachine, records: &Records) {
+        self.handles_own_events =
+            self.handles_own_events || handles_any(state, self.group, records);
+    }
+
+    /// Replaces the row of a key by one with these timers.
+    fn write(
+        &mut self,
+        key: Bytes,
+        write: RowWrite,
+        timers: &[RowTimer],
+        effects: &mut Vec<Effect>,
+    ) {
+        self.totals.count(&key, &write, timers.len());
+        self.large_states.note(&key, &write.row);
+        self.cancelled_timers.retain(|cancelled| {
+            cancelled.key != key || timers.iter().any(|timer| cancelled.timer.is_same_as(timer))
+        });
+        write_row(self.group, key, write, timers, effects);
+    }
+
+    fn store(self, state: &mut StateMachine) {
+        let found = group_mut(&mut state.groups, self.group).expect("no section removes its group");
+        found.state = Some(self.totals);
+        found.large_states = self.large_states;
+        found.cancellations.timers = self.cancelled_timers;
+        found.handles_own_events = self.handles_own_events;
+    }
+}
+
+/// Different keys have mostly consecutive offsets, so settling them together takes a few ranges.
+fn settled_ranges(events: &[SettledEvent]) -> Vec<(TopicId, AckRange)> {
+    let mut by_topic: BTreeMap<TopicId, Vec<Offset>> = BTreeMap::new();
+    for SettledEvent { position, .. } in events {
+        by_topic.entry(position.topic).or_default().push(position.offset);
+    }
+    let mut ranges = Vec::new();
+    for (topic, mut offsets) in by_topic {
+        ranges.extend(ack_ranges(&mut offsets).into_iter().map(|range| (topic, range)));
+    }
+    ranges
+}
+
+/// Settles open events of an existing group, given their [ranges](settled_ranges).
+fn settle(
+    state: &mut StateMachine,
+    group: GroupId,
+    events: &[SettledEvent],
+    ranges: &[(TopicId, AckRange)],
+    effects: &mut Vec<Effect>,
+) {
+    let ignored = events.iter().filter(|event| event.is_ignored());
+    passed_over::note(state, group, ignored.clone().map(|event| (event.position, event.type_hash)));
+    let found = group_mut(&mut state.groups, group).expect("checked by the caller");
     // A success is noted only for a type that has its own marks, so the ignored events come first.
-    for event in settled.iter().filter(|it| it.is_ignored()) {
+    for event in ignored {
         found.note_ignored(event.position, event.type_hash, &mut state.quota);
     }
-    let mut by_topic: BTreeMap<TopicId, Vec<Offset>> = BTreeMap::new();
-    for SettledEvent { position, type_hash, kind } in settled {
+    for &SettledEvent { position, type_hash, kind } in events {
         if kind != AckKind::Ignored {
             found.note_success(position, type_hash, state.wall_ms);
         }
         if kind == AckKind::Skipped {
             found.note_exception(position, Exception::Skipped);
         }
-        by_topic.entry(position.topic).or_default().push(position.offset);
     }
-    // Different keys have mostly consecutive offsets, so settling them together takes a few ranges.
-    for (topic, mut offsets) in by_topic {
-        for range in ack_ranges(&mut offsets) {
-            found.settle(topic, range.start..range.start.plus(range.len.into()), &mut state.quota);
-            effects.push(Effect::Settled { group, topic, range, dead: false });
-        }
+    for &(topic, range) in ranges {
+        found.settle(topic, range.start..range.start.plus(range.len.into()), &mut state.quota);
+        effects.push(Effect::Settled { group, topic, range, dead: false });
     }
-    Ok(())
 }
 
 /// The timers of the new row and the emitted events, if the whole transaction can be applied.

@@ -332,6 +332,16 @@ impl Group {
         Ok(())
     }
 
+    /// Whether [`Self::check_open`] passes for each event of a range that is not empty.
+    pub(crate) fn are_open(&self, topic: TopicId, events: Range<Offset>, topics: &Topics) -> bool {
+        let Some(subscription) = self.subscriptions.get(&topic) else { return false };
+        if events.end <= topics.end(topic) && !subscription.cursor().is_any_acked(events.clone()) {
+            return true;
+        }
+        let mut offsets = (events.start.get()..events.end.get()).map(Offset::new);
+        offsets.all(|offset| self.check_open(topic, offset, topics).is_ok())
+    }
+
     /// Checks whether an outcome of an event counts.
     pub(crate) fn check(
         &self,

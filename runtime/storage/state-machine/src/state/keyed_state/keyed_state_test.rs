@@ -18,6 +18,7 @@ use tidings_types::layout::entry::{ENTRY_HEADER_BYTES, SECTION_HEADER_BYTES, Sec
 use tidings_types::layout::key_transactions::{
     KeyTransaction, KeyTransactions, RowWrite, SettledEvent,
 };
+use tidings_types::layout::merged_transaction::MergedTransaction;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::limits::{GROUP_LARGE_STATES_MAX, LARGE_STATE_BYTES};
@@ -26,6 +27,7 @@ use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::retention::TopicRetention;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 use tidings_types::timer::TIMER_TYPE;
+use tidings_types::version::ClusterVersion;
 use tidings_types::workflow::{WAKE_TIMER, WORKFLOW_TIMER_TYPE};
 
 use crate::naive_test::records;
@@ -461,4 +463,69 @@ fn emitted_dead_letter_needs_the_transactions_key_and_timer_topic() {
             assert_eq!(group.subscriptions[&topic].cursor().floor(), Offset::new(n_stored));
         }
     }
+}
+
+fn merged(epoch: GroupEpoch, transactions: Vec<KeyTransaction>) -> Bytes {
+    let events = transactions.iter().flat_map(|it| it.events.clone()).collect();
+    let emitted = transactions.iter().flat_map(|it| it.emitted.clone()).collect();
+    let writes = transactions.into_iter().filter_map(|it| Some((it.key, it.write?))).collect();
+    MergedTransaction { group: GROUP, epoch, events, writes, emitted }.encode()
+}
+
+fn stateful_of_version_2() -> StateMachine {
+    let mut state = stateful();
+    command(&mut state, Command::RaiseVersion(ClusterVersion::SECOND)).unwrap();
+    state
+}
+
+#[test]
+fn merged_transaction_does_what_its_parts_would() {
+    let new = |key, offsets: &[u64]| transaction(key, offsets, Bytes::new(), row(&["wake"]));
+    let parts = vec![new("a", &[0, 3]), new("b", &[1])];
+    let mut apart = stateful_of_version_2();
+    let expected =
+        apply(&mut apart, SectionKind::KeyTransactions, &section(GroupEpoch::FIRST, parts.clone()));
+
+    let mut state = stateful_of_version_2();
+    let body = merged(GroupEpoch::FIRST, parts);
+    let effects = apply(&mut state, SectionKind::MergedTransaction, &body);
+
+    assert_eq!(totals(&state), totals(&apart));
+    let is_acked = [0, 1, 2, 3].map(|offset| event_state(&state, offset) == EventState::Settled);
+    assert_eq!(is_acked, [true, true, false, true]);
+    let mut n_sections = 0;
+    for effect in &effects {
+        if let Effect::Accepted(accepted) = effect {
+            let start = accepted.at as usize - ENTRY_HEADER_BYTES - SECTION_HEADER_BYTES;
+            assert!(body[start..].starts_with(&emitted(TOPIC, 1)), "readers find it at {start}");
+            n_sections += 1;
+        }
+    }
+    assert_eq!(n_sections, 2);
+    assert_eq!(writes(effects), writes(expected));
+}
+
+/// Its emitted events may share a section, so no part may count alone.
+#[test]
+fn merged_transaction_with_one_refused_part_changes_nothing() {
+    let new = |key, offsets: &[u64]| transaction(key, offsets, Bytes::new(), row(&[]));
+    let mut state = stateful_of_version_2();
+    let first = section(GroupEpoch::FIRST, vec![new("a", &[1])]);
+    apply(&mut state, SectionKind::KeyTransactions, &first);
+    let to_nowhere =
+        KeyTransaction { emitted: vec![emitted(TopicId::new(9), 1)], ..new("c", &[3]) };
+    let refused = [
+        merged(GroupEpoch::FIRST, vec![new("b", &[0]), new("a", &[1]), new("c", &[2])]),
+        merged(GroupEpoch::FIRST, vec![new("b", &[0]), new("c", &[99])]),
+        merged(GroupEpoch::FIRST, vec![new("b", &[0]), to_nowhere]),
+        merged(GroupEpoch::ZERO, vec![new("b", &[0])]),
+    ];
+    for body in refused {
+        assert_eq!(apply(&mut state, SectionKind::MergedTransaction, &body), []);
+        assert_ne!(event_state(&state, 0), EventState::Settled);
+    }
+    let valid = merged(GroupEpoch::FIRST, vec![new("b", &[0])]);
+    assert_eq!(apply(&mut stateful(), SectionKind::MergedTransaction, &valid), [], "version 1");
+    apply(&mut state, SectionKind::MergedTransaction, &valid);
+    assert_eq!(event_state(&state, 0), EventState::Settled);
 }

@@ -348,13 +348,18 @@ impl ReplayMarks {
 
     /// Notes that an unsettled event could emit at this wall time. That is a repeat if a replay has lost its marks.
     pub(crate) fn note_emit(&mut self, offset: Offset, wall_ms: u64) {
-        if offset >= self.silent_until.max(self.repeats_until) {
+        if !self.may_repeat(offset) {
             return;
         }
         let is_in_doubt = offset < self.repeats_until && !self.handled.is_acked(offset);
         if offset < self.known_from || is_in_doubt {
             self.note_repeat(wall_ms);
         }
+    }
+
+    /// Whether a replay covers this offset.
+    pub(crate) fn may_repeat(&self, offset: Offset) -> bool {
+        offset < self.silent_until.max(self.repeats_until)
     }
 
     /// Notes that an event may have emitted for the second time, at this wall time.

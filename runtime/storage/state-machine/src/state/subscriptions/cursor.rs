@@ -57,6 +57,12 @@ impl Cursor {
         offset < self.floor || self.range_at(offset).is_some_and(|range| offset < range.end)
     }
 
+    /// Whether any event of a range that is not empty is settled.
+    pub(crate) fn is_any_acked(&self, events: Range<Offset>) -> bool {
+        let last = self.range_at(Offset::new(events.end.get() - 1));
+        events.start < self.floor || last.is_some_and(|range| events.start < range.end)
+    }
+
     /// Settles events; repeats have no effect.
     pub(crate) fn ack(&mut self, events: Range<Offset>) {
         let mut start = events.start.max(self.floor);

@@ -144,7 +144,7 @@ impl Subscription {
 
     /// Notes that an event is about to be settled, at this wall time, by an outcome that can emit.
     pub(crate) fn note_emit(&mut self, offset: Offset, wall_ms: u64) {
-        if !self.cursor.is_acked(offset) {
+        if self.marks.may_repeat(offset) && !self.cursor.is_acked(offset) {
             self.marks.note_emit(offset, wall_ms);
         }
     }
