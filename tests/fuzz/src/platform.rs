@@ -9,6 +9,7 @@ use tidings_core::session::ToMember;
 use tidings_core::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, Outcome};
 use tidings_core::{Input, Message, Output, Parts, Process, member};
 use tidings_log::{MemoryDisk, Writer};
+use tidings_node_core::BatchLimits;
 use tidings_node_core::{NodeInput, NodeOutput, NodeParts, NodeProcess, SelectionLimits};
 use tidings_replica::{RecoveredLog, Replica, ReplicaOptions};
 use tidings_state_machine::StateMachine;
@@ -88,6 +89,7 @@ impl Platform {
             payload_bytes: 4_096,
             tracked_events: 64,
             selections: SelectionLimits::default(),
+            batches: BatchLimits::default(),
         };
         let leader = NodeProcess::new(of_leader, now, &mut out);
         let unopened = Process::new(parts(HONEST, first, Arc::default()), now);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidings_checker::history::RunInfo;
-use tidings_node_core::SelectionLimits;
+use tidings_node_core::{BatchLimits, SelectionLimits};
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tidings_types::name::{GroupName, TopicName};
@@ -456,6 +456,18 @@ impl Plan {
             members_max: usize::MAX,
             held_bytes_max: 4 << 10,
             sends_uncompressed: true,
+        }
+    }
+
+    /// In three of four runs, even single events travel in healthy batches and merged transactions.
+    pub(crate) fn batches(&self) -> BatchLimits {
+        match self.seed % 4 {
+            0 => BatchLimits::default(),
+            n => BatchLimits {
+                healthy_events_min: 1,
+                merged_keys_min: n.min(2) as usize,
+                window_events_min: if n == 3 { 64 } else { 4_096 },
+            },
         }
     }
 

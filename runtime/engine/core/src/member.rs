@@ -50,7 +50,7 @@ use crate::member::resume_parts::{ResumeParts, split_report};
 use crate::member::worker_pool::{Assignment, WorkerPool};
 use crate::output::{Note, Output};
 use crate::session::{MemberService, Resume, SessionId, ToLeader, ToMember};
-use crate::worker_batches::{BatchId, BatchReport, Delivery, Recall};
+use crate::worker_batches::{BatchId, BatchReport, Delivery, Outcomes, Recall};
 
 /// An input from the services and workers of this process.
 #[derive(Clone, Debug)]
@@ -611,7 +611,7 @@ impl Member {
         let worker = held.worker.unwrap_or_default();
         let n_returned = held.n_unreported() as u32;
         service.pool.withdraw(batch);
-        let outcomes = Vec::new();
+        let outcomes = Outcomes::default();
         let duration = Duration::ZERO;
         let report = BatchReport { batch, outcomes, n_returned, is_last: true, duration };
         self.report(now, group, worker, report, out);

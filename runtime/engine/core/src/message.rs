@@ -80,6 +80,19 @@ pub enum Message {
     ReleaseSections { session: SessionId, sections: Vec<TopicOffset> },
 }
 
+impl Message {
+    /// The message in the form of the newest cluster version.
+    #[must_use]
+    pub fn upgraded(self) -> Self {
+        match self {
+            Self::ToLeader { session, message } => {
+                Self::ToLeader { session, message: message.upgraded() }
+            }
+            message => message,
+        }
+    }
+}
+
 /// Why a proposal was not made. No part of the batch is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NotProposed {

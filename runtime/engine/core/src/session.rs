@@ -33,9 +33,12 @@ use tidings_types::limits::{
 };
 use tidings_types::name::TopicName;
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
+use tidings_types::version::ClusterVersion;
 
 use crate::declaration::Declaration;
-use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, StateChange};
+use crate::worker_batches::{
+    BatchId, BatchReport, Delivery, DeliveryResult, ListedReport, StateChange,
+};
 
 /// Identifies one session of one member. Later sessions are greater, also after the member's node
 /// has restarted.
@@ -63,13 +66,38 @@ pub enum ToLeader {
     /// Deliveries of this many bytes have arrived since the last message of
     /// this kind.
     Received { n_bytes: u64 },
-    /// Outcomes of delivered events.
-    Report { group: GroupId, worker: WorkerId, report: BatchReport },
+    /// A report between processes of which one has cluster version 1. Its receiver [upgrades](Self::upgraded) it first.
+    ListedReport { group: GroupId, worker: WorkerId, report: ListedReport },
     /// Keeps the member in its groups and renews its lease.
     Ping {
         /// When the ping was sent, by the member's clock. Returned in the [`ToMember::Pong`].
         sent: Duration,
     },
+    /// Outcomes of delivered events.
+    Report { group: GroupId, worker: WorkerId, report: BatchReport },
+}
+
+impl ToLeader {
+    /// The message in the form that a leader with this version reads.
+    pub(crate) fn for_version(self, version: ClusterVersion) -> Self {
+        match self {
+            Self::Report { group, worker, report } if version < ClusterVersion::SECOND => {
+                Self::ListedReport { group, worker, report: report.into() }
+            }
+            message => message,
+        }
+    }
+
+    /// The message in the form of the newest version.
+    #[must_use]
+    pub fn upgraded(self) -> Self {
+        match self {
+            Self::ListedReport { group, worker, report } => {
+                Self::Report { group, worker, report: report.into() }
+            }
+            message => message,
+        }
+    }
 }
 
 /// A message from the leader to a group member.
@@ -220,6 +248,8 @@ pub enum BadMessage {
     NotOpen,
     #[error("the result of a step must be JSON")]
     InvalidStep,
+    #[error("the outcomes of a report are malformed")]
+    InvalidOutcomes,
 }
 
 /// Limit of batch ids. No dispatcher comes near it.
@@ -303,6 +333,15 @@ impl Positions {
     #[inline]
     pub fn contains(&self, position: usize) -> bool {
         self.0.get(position / 64).is_some_and(|word| word & (1 << (position % 64)) != 0)
+    }
+
+    /// All positions of a batch with this many events.
+    pub fn all(n_events: usize) -> Self {
+        let mut words = vec![u64::MAX; n_events / 64];
+        if !n_events.is_multiple_of(64) {
+            words.push((1 << (n_events % 64)) - 1);
+        }
+        Self(words)
     }
 
     pub const fn is_empty(&self) -> bool {

@@ -19,6 +19,10 @@ mod failed_keys;
 
 mod key_run;
 
+mod outcomes;
+
+mod successes;
+
 use std::collections::VecDeque;
 use std::mem;
 use std::time::Duration;
@@ -38,6 +42,9 @@ pub use crate::worker_batches::delivery::{
 };
 pub use crate::worker_batches::failed_keys::FailedKeys;
 use crate::worker_batches::key_run::KeyRun;
+use crate::worker_batches::outcomes::OutcomesBuilder;
+pub use crate::worker_batches::outcomes::{Attempt, Outcomes};
+pub use crate::worker_batches::successes::{JoinedSection, RowChange, Success, Successes};
 
 /// Identifies a delivered batch. A member does not get an id again while it remembers the first
 /// batch.
@@ -61,13 +68,35 @@ impl BatchId {
 pub struct BatchReport {
     pub batch: BatchId,
     /// Outcomes of the next events, in the order of delivery.
-    pub outcomes: Vec<Outcome>,
+    pub outcomes: Outcomes,
     /// The number of events at the end of the batch that were not started. They leave the batch.
     pub n_returned: u32,
     /// Whether every event that is left in the batch has an outcome now.
     pub is_last: bool,
     /// Time since the batch has started.
     pub duration: Duration,
+}
+
+/// A [`BatchReport`] as processes of cluster version 1 send it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedReport {
+    batch: BatchId,
+    outcomes: Vec<Outcome>,
+    n_returned: u32,
+    is_last: bool,
+    duration: Duration,
+}
+
+impl From<BatchReport> for ListedReport {
+    fn from(BatchReport { batch, outcomes, n_returned, is_last, duration }: BatchReport) -> Self {
+        Self { batch, outcomes: outcomes.into_vec(), n_returned, is_last, duration }
+    }
+}
+
+impl From<ListedReport> for BatchReport {
+    fn from(ListedReport { batch, outcomes, n_returned, is_last, duration }: ListedReport) -> Self {
+        Self { batch, outcomes: Outcomes::listed(outcomes), n_returned, is_last, duration }
+    }
 }
 
 /// When a worker returns the unstarted events of its batch.
@@ -98,7 +127,7 @@ pub struct WorkerBatches {
     /// once.
     running: VecDeque<RunningEvent>,
     /// Outcomes that are not reported yet.
-    outcomes: Vec<Outcome>,
+    outcomes: OutcomesBuilder,
     failed_keys: FailedKeys,
     run: KeyRun,
     /// The events of the batch that are cancelled.
@@ -127,7 +156,6 @@ impl WorkerBatches {
         assert!((1..=DELIVERY_EVENTS_MAX).contains(&deliveries.len()), "the member checks batches");
         self.batch = Some(batch);
         self.trace_bytes = 0;
-        self.outcomes.reserve(deliveries.len());
         self.rest = deliveries.into();
     }
 
@@ -359,7 +387,7 @@ impl WorkerBatches {
         self.rest.truncate(self.rest.len().checked_sub(n_returned).expect("they are unstarted"));
         let report = BatchReport {
             batch: self.batch?,
-            outcomes: mem::take(&mut self.outcomes),
+            outcomes: mem::take(&mut self.outcomes).finish(),
             n_returned: n_returned as u32,
             is_last: self.n_held() == 0,
             duration: now.saturating_sub(self.started_at.unwrap_or(now)),

@@ -11,12 +11,13 @@
 //! | anything that no instance of ours sends, such as Raft messages | the link is closed |
 
 use std::collections::BTreeSet;
+use std::mem;
 use std::time::Duration;
 
 use tidings_core::declaration::Declaration;
 use tidings_core::message::{CommandFailure, Message};
 use tidings_core::session::{BadMessage, ResumeEvent, ToLeader};
-use tidings_core::worker_batches::DeliveryResult;
+use tidings_core::worker_batches::{DeliveryResult, Outcomes};
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::{Forbidden, Permissions};
 use tidings_types::cron::{DeclaredSchedules, ScheduleRequest, Timing};
@@ -35,7 +36,7 @@ use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName, serv
 use tidings_types::schema::SchemaOwner;
 use tidings_types::workflow::{DeclaredWorkflow, n_workflow_filters};
 
-use crate::screening::{Claims, Findings};
+use crate::screening::{Claims, Findings, screen_report};
 
 /// The longest duration that a report may claim. Longer durations are cut, so that sums of them cannot overflow.
 const DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
@@ -314,8 +315,8 @@ impl<'a> Principal<'a> {
         }
     }
 
-    /// Checks a message of the instance's group member. Each call of `check_events` checks the events of the next
-    /// result that has any.
+    /// Checks a message of the instance's group member. Each call of `check_events` checks the next of its
+    /// [findings](Findings).
     fn check_member_message(
         &self,
         message: &mut ToLeader,
@@ -345,13 +346,31 @@ impl<'a> Principal<'a> {
             }
             ToLeader::Report { group, report, .. } => {
                 report.duration = report.duration.min(DURATION_MAX);
-                for outcome in &mut report.outcomes {
-                    outcome.duration = outcome.duration.min(DURATION_MAX);
-                    self.censor(&mut outcome.result, outcome.attempt, &mut check_events);
+                if self.check_emitted(check_events()).is_ok() {
+                    self.censor_listed(&mut report.outcomes, check_events);
+                } else {
+                    // Only the events that are at fault may fail, so each one needs findings of its own.
+                    report.outcomes = Outcomes::listed(mem::take(&mut report.outcomes).into_vec());
+                    let mut findings = screen_report(&report.outcomes)?.into_iter().skip(1);
+                    let check_events = || self.check_claims(findings.next().flatten());
+                    self.censor_listed(&mut report.outcomes, check_events);
                 }
                 self.check_involved(*group)
             }
             ToLeader::Received { .. } | ToLeader::Ping { .. } => Ok(()),
+            // Its events were not screened, because its receiver upgrades it first.
+            ToLeader::ListedReport { .. } => Err(BadMessage::InvalidOutcomes),
+        }
+    }
+
+    fn censor_listed(
+        &self,
+        outcomes: &mut Outcomes,
+        mut check_events: impl FnMut() -> EventsResult,
+    ) {
+        for outcome in outcomes.exceptions_mut() {
+            outcome.duration = outcome.duration.min(DURATION_MAX);
+            self.censor(&mut outcome.result, outcome.attempt, &mut check_events);
         }
     }
 

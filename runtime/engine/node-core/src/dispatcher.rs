@@ -16,6 +16,8 @@
 //! The scheduler's gates enforce the rules in `failures` and `fairness`. In a stateful group, an event also waits for
 //! its key's row (`scheduler/rows`), and `keyed_state` commits its success and fires timers.
 //!
+//! Under a heavy load, most events take these steps together in `events/healthy_batch`, and never enter a queue.
+//!
 //! Inputs only change a group. [`Dispatcher::advance`] then delivers and proposes for all of them at once, so inputs
 //! that arrive together share batches, sections and confirmations.
 //!
@@ -47,6 +49,8 @@ mod events;
 mod failures;
 mod fairness;
 mod group;
+#[cfg(test)]
+mod healthy_test;
 mod keyed_state;
 mod member_messages;
 mod members;
@@ -70,6 +74,7 @@ use tidings_types::layout::row::RowTimer;
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
 use tidings_types::offset::TopicOffset;
 use tidings_types::store::{StoreWrite, Table};
+use tidings_types::version::ClusterVersion;
 
 use crate::backlog::Backlog;
 use crate::dispatcher::events::tracked_events::Stage;
@@ -89,7 +94,7 @@ pub(crate) use catch_up::CatchUpHold;
 pub(crate) use members::event_types::Handling;
 pub(crate) use outcomes::pending_proposals::is_proposal;
 pub(crate) use scheduler::EarlierEvents;
-pub use turn::{Clocks, Outbox};
+pub use turn::{BatchLimits, Clocks, Outbox};
 
 /// Delivers the events of all groups. Works only while this node leads.
 #[derive(Debug)]
@@ -110,6 +115,8 @@ pub struct Dispatcher {
     /// The memory that all groups share, and how much of it they use.
     pools: Budget,
     used: Budget,
+    limits: BatchLimits,
+    version: ClusterVersion,
     /// The time of the current turn.
     now: Clocks,
     /// The groups that have changed since they last advanced.
@@ -167,6 +174,8 @@ impl Dispatcher {
             removed_nodes: Vec::new(),
             pools: Budget { payload_bytes: PAYLOAD_BYTES_DEFAULT, n_events: TRACKED_POOL_EVENTS },
             used: Budget::default(),
+            limits: BatchLimits::default(),
+            version: ClusterVersion::FIRST,
             now: Clocks::default(),
             dirty: Vec::new(),
             wakes: BinaryHeap::new(),
@@ -188,6 +197,17 @@ impl Dispatcher {
     pub(crate) const fn with_tracked_events(mut self, n_events: usize) -> Self {
         self.pools.n_events = n_events;
         self
+    }
+
+    #[must_use]
+    pub(crate) const fn with_batch_limits(mut self, limits: BatchLimits) -> Self {
+        self.limits = limits;
+        self
+    }
+
+    /// Sets the cluster version, which decides what it may propose. Until the first call, that is the first version.
+    pub const fn set_version(&mut self, version: ClusterVersion) {
+        self.version = version;
     }
 
     /// The messages, proposals, reads and notices of the turns so far. The caller takes them out.
@@ -250,7 +270,7 @@ impl Dispatcher {
     pub(crate) fn end_read(&mut self, now: Clocks, read: EventRead, result: ReadResult) {
         self.turn(now, |this| {
             if this.groups.contains_key(&read.group) {
-                this.with_group(read.group, |group, turn| {
+                this.with_healthy_batches(read.group, |group, turn| {
                     group.end_read(TopicOffset::new(read.topic, read.from), result, turn);
                 });
             }
@@ -261,7 +281,9 @@ impl Dispatcher {
     pub(crate) fn end_store_read(&mut self, now: Clocks, result: StoreResult) {
         self.turn(now, |this| {
             if this.groups.contains_key(&result.group) {
-                this.with_group(result.group, |group, turn| group.end_store_read(result, turn));
+                this.with_healthy_batches(result.group, |group, turn| {
+                    group.end_store_read(result, turn)
+                });
             }
         });
     }
@@ -342,7 +364,9 @@ impl Dispatcher {
     pub fn proposal_applied(&mut self, now: Clocks, token: Token) {
         self.turn(now, |this| {
             if let Some((group, pending)) = this.proposals.take(token) {
-                this.with_group(group, |group, turn| group.proposal_applied(pending, turn));
+                this.with_healthy_batches(group, |group, turn| {
+                    group.proposal_applied(pending, turn)
+                });
             }
         });
     }
@@ -351,7 +375,7 @@ impl Dispatcher {
     pub(crate) fn proposal_lost(&mut self, now: Clocks, token: Token) {
         self.turn(now, |this| {
             if let Some((group, pending)) = this.proposals.take(token) {
-                this.with_group(group, |group, turn| group.proposal_lost(pending, turn));
+                this.with_healthy_batches(group, |group, turn| group.proposal_lost(pending, turn));
             }
         });
     }
@@ -421,30 +445,28 @@ impl Dispatcher {
         let Some(found) = self.groups.get(&group) else { return Vec::new() };
         let member_idx =
             found.members.find(member).filter(|&it| found.members.get(it).declaration.is_some());
-        let ids = member_idx.into_iter().flat_map(|idx| found.scheduler.batches().unreported(idx));
-        let mut suspects = Vec::new();
-        for id in ids {
-            let tracked = found.scheduler.get(id);
-            let TopicOffset { topic, offset } = tracked.address();
-            suspects.push(PoisonEvent { group, topic, offset, n_crashes: tracked.n_crashes() });
-        }
-        suspects
+        let events = member_idx.into_iter().flat_map(|idx| found.unreported(idx));
+        let suspect = |(TopicOffset { topic, offset }, n_crashes)| PoisonEvent {
+            group,
+            topic,
+            offset,
+            n_crashes,
+        };
+        events.map(suspect).collect()
     }
 
     /// Whether a member has got events of a group that it has not reported.
     pub(crate) fn awaits_report(&self, group: GroupId, member: NodeId) -> bool {
         let Some(found) = self.groups.get(&group) else { return false };
         let Some(idx) = found.members.find(member) else { return false };
-        found.scheduler.batches().unreported(idx).next().is_some()
+        found.unreported(idx).next().is_some()
     }
 
     /// The events of a group that its running members have got and not reported.
     pub(crate) fn running_events(&self, group: GroupId) -> Vec<TopicOffset> {
-        let Some(GroupDispatcher { members, scheduler, .. }) = self.groups.get(&group) else {
-            return Vec::new();
-        };
-        let ids = members.declarations().flat_map(|(idx, _)| scheduler.batches().unreported(idx));
-        ids.map(|id| scheduler.get(id).address()).collect()
+        let Some(found) = self.groups.get(&group) else { return Vec::new() };
+        let events = found.members.declarations().flat_map(|(idx, _)| found.unreported(idx));
+        events.map(|(event, _)| event).collect()
     }
 
     /// For how long each group has nothing to do, without the groups to which time alone brings no work.
@@ -580,7 +602,9 @@ impl Dispatcher {
             | Effect::Paused { group, .. } => {
                 // An outcome can reach the log after its group was removed.
                 if self.groups.contains_key(group) {
-                    self.with_group(*group, |group, turn| group.apply_effect(effect, turn));
+                    self.with_healthy_batches(*group, |group, turn| {
+                        group.apply_effect(effect, turn)
+                    });
                 }
             }
             Effect::BatchReply(_)
@@ -621,8 +645,20 @@ impl Dispatcher {
         result
     }
 
-    /// Changes one group, within its memory quota.
+    /// Changes one group, after all its events have become tracked events.
     fn with_group<T>(
+        &mut self,
+        group: GroupId,
+        change: impl FnOnce(&mut GroupDispatcher, &mut TurnContext<'_>) -> T,
+    ) -> T {
+        self.with_healthy_batches(group, |group, turn| {
+            group.take_all_apart(turn);
+            change(group, turn)
+        })
+    }
+
+    /// Changes one group, within its memory quota. The change must take its healthy batches into account.
+    fn with_healthy_batches<T>(
         &mut self,
         group: GroupId,
         change: impl FnOnce(&mut GroupDispatcher, &mut TurnContext<'_>) -> T,
@@ -652,6 +688,8 @@ impl Dispatcher {
             batch_ids,
             sessions,
             budget,
+            limits: self.limits,
+            may_merge: self.version >= ClusterVersion::SECOND,
             poison_turns,
             reserved,
             removed_nodes,
@@ -701,7 +739,7 @@ impl Dispatcher {
     fn advance_dirty(&mut self) {
         let mut dirty = mem::take(&mut self.dirty);
         for group in dirty.drain(..) {
-            if let Some(wake_ms) = self.with_group(group, GroupDispatcher::advance) {
+            if let Some(wake_ms) = self.with_healthy_batches(group, GroupDispatcher::advance) {
                 self.wakes.push(Reverse((wake_ms, group)));
             }
         }

@@ -47,6 +47,7 @@ mod jobs;
 
 mod process;
 
+pub use dispatcher::BatchLimits;
 pub use input::{NodeInput, StateEdit};
 pub use output::{NodeNote, NodeOutput, Notice, PauseReason};
 pub use process::{NextWork, NodeParts, NodeProcess, SelectionLimits};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tidings_core::Output;
-use tidings_core::worker_batches::Outcome;
+use tidings_core::worker_batches::Outcomes;
 use tidings_log::WriteJob;
 use tidings_replica::Corruption;
 use tidings_types::effect::{Effect, GroupSnapshot};
@@ -58,7 +58,7 @@ pub enum NodeNote {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// The outcomes of a worker's report, with the events that its handlers emitted.
-    Outcomes { group: GroupId, member: NodeId, worker: WorkerId, outcomes: Vec<Outcome> },
+    Outcomes { group: GroupId, member: NodeId, worker: WorkerId, outcomes: Outcomes },
     /// A process takes no other events until this event, which was running in two crashes, has run there alone.
     Isolating { group: GroupId, member: NodeId, topic: TopicId, offset: Offset },
     /// Delivery to a group is paused, completely or in part.

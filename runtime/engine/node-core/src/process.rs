@@ -18,6 +18,7 @@
 //!   another.
 
 mod asks;
+mod backlog_sections;
 mod cancellations;
 mod commands;
 mod connected_peers;
@@ -59,6 +60,7 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::seam::TurnTime;
 
 use crate::backlog::Backlog;
+use crate::dispatcher::BatchLimits;
 use crate::dispatcher::{Dispatcher, GroupCounts};
 use crate::failure_detector::FailureDetector;
 use crate::input::NodeInput;
@@ -91,6 +93,7 @@ pub struct NodeParts {
     /// Unsettled events that the dispatcher may track, over all groups.
     pub tracked_events: usize,
     pub selections: SelectionLimits,
+    pub batches: BatchLimits,
 }
 
 /// The time after which all services of this process have had the chance to join their groups.
@@ -204,12 +207,14 @@ impl<R> NodeProcess<R> {
             payload_bytes,
             tracked_events,
             selections,
+            batches,
         } = parts;
         let timeout_factor = process.timeout_factor;
         let delivery = Delivery {
             dispatcher: Dispatcher::new(Token::new(1))
                 .with_payload_bytes(payload_bytes)
-                .with_tracked_events(tracked_events),
+                .with_tracked_events(tracked_events)
+                .with_batch_limits(batches),
             detector: timeout_factor.map(FailureDetector::new),
             leave_former_at: timeout_factor.is_none().then(|| now.mono + FORMER_GROUPS_AFTER),
             reader: replica.reader(),
@@ -370,9 +375,9 @@ impl<R> NodeProcess<R> {
                 self.pass_to_process(now, input, out);
             }
             Input::Message { from, message } if from.is_instance() => {
-                self.instance_message(now, from, message, screen, out);
+                self.instance_message(now, from, message.upgraded(), screen, out);
             }
-            Input::Message { from, message } => self.message(now, from, message, out),
+            Input::Message { from, message } => self.message(now, from, message.upgraded(), out),
             input => self.pass_to_process(now, input, out),
         }
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use tidings_core::message::Message;
 use tidings_core::session::{BadMessage, ToLeader};
-use tidings_core::worker_batches::{DeliveryResult, StateChange};
+use tidings_core::worker_batches::{DeliveryResult, Outcomes, StateChange, Successes};
 use tidings_types::id::TopicId;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::emitted_asks::{EmittedAsk, asks_in};
@@ -19,7 +19,7 @@ use tidings_types::layout::records::{Event, Records, emitted_bytes};
 use tidings_types::layout::reply::Reply;
 use tidings_types::layout::row::{Row, row_bytes};
 use tidings_types::leader_request::LeaderRequest;
-use tidings_types::limits::{FRAME_BYTES_MAX, SECTION_BYTES_MAX};
+use tidings_types::limits::{FRAME_BYTES_MAX, RESUME_PART_BYTES_MAX, SECTION_BYTES_MAX};
 use tidings_types::name::GroupName;
 use tidings_types::step::StepAction;
 
@@ -34,8 +34,8 @@ pub struct Screened {
     pub(crate) findings: Result<Findings, BadMessage>,
 }
 
-/// One item for a batch, for scheduled events, and for each result with emitted events, in the order of the message.
-/// `None` stands for malformed events.
+/// One item for a batch, for scheduled events, for the block of a report, and for each listed result with emitted events,
+/// in the order of the message. `None` stands for malformed events.
 pub(crate) type Findings = Vec<Option<Claims>>;
 
 /// The permissions that some well-formed events need.
@@ -63,6 +63,7 @@ enum Requests {
 impl Screened {
     /// Checks all events, rows and entries of a message. It decompresses at most [`FRAME_BYTES_MAX`].
     pub fn new(message: Message) -> Self {
+        let message = message.upgraded();
         Self { findings: screen(&message), message }
     }
 }
@@ -73,12 +74,12 @@ pub(crate) fn screen(message: &Message) -> Result<Findings, BadMessage> {
         Message::Request {
             request: LeaderRequest::Propose(Command::Schedule { records }), ..
         } => Ok(vec![Claims::of_batch(&records.body)]),
-        Message::ToLeader { message: ToLeader::Report { report, .. }, .. } => screen_outcomes(
-            report.outcomes.iter().map(|it| (Some(&it.result), it.change.as_deref())),
-        ),
+        Message::ToLeader { message: ToLeader::Report { report, .. }, .. } => {
+            screen_report(&report.outcomes)
+        }
         Message::ToLeader { message: ToLeader::Resume(resume), .. } => {
             let events = resume.batches.iter().flat_map(|batch| &batch.events);
-            screen_outcomes(events.map(|it| (it.result.as_ref(), it.change.as_deref())))
+            screen_outcomes(events.map(|it| (it.result.as_ref(), it.change.as_deref())), 0)
         }
         Message::Request { request: LeaderRequest::Steps(request), .. } => match &request.action {
             StepAction::Record { step, .. } if !step.result.is_well_formed() => {
@@ -90,11 +91,31 @@ pub(crate) fn screen(message: &Message) -> Result<Findings, BadMessage> {
     }
 }
 
+pub(crate) fn screen_report(outcomes: &Outcomes) -> Result<Findings, BadMessage> {
+    let successes = outcomes.successes();
+    if !outcomes.are_well_formed() {
+        return Err(BadMessage::InvalidOutcomes);
+    }
+    let block_bytes = successes.n_bytes();
+    if block_bytes > RESUME_PART_BYTES_MAX {
+        return Err(BadMessage::TooLarge);
+    }
+    for row in successes.iter().filter_map(|success| success.change?.row) {
+        Row::parse(successes.share(row)).map_err(BadMessage::InvalidRow)?;
+    }
+    let listed = outcomes.exceptions().map(|it| (Some(&it.result), it.change.as_deref()));
+    let mut findings = screen_outcomes(listed, block_bytes)?;
+    findings.insert(0, Claims::of_block(successes));
+    Ok(findings)
+}
+
+/// Screens listed outcomes, in a message that has `n_other_bytes` besides.
 fn screen_outcomes<'a>(
     outcomes: impl Iterator<Item = (Option<&'a DeliveryResult>, Option<&'a StateChange>)>,
+    n_other_bytes: usize,
 ) -> Result<Findings, BadMessage> {
     let mut findings = Findings::new();
-    let mut n_bytes_left = FRAME_BYTES_MAX;
+    let mut n_bytes_left = FRAME_BYTES_MAX - n_other_bytes;
     let mut count = |n_bytes| {
         n_bytes_left = n_bytes_left.checked_sub(n_bytes).ok_or(BadMessage::TooLarge)?;
         Ok(())
@@ -126,6 +147,18 @@ impl Claims {
         let is_kept =
             records.is_compressed() && records.n_bytes() <= KEPT_RATIO_MAX * section.len();
         claims.batch = is_kept.then_some(records);
+        Some(claims)
+    }
+
+    /// The claims of all successes in a block together.
+    fn of_block(successes: &Successes) -> Option<Self> {
+        let mut claims = Self::default();
+        if let Some(joined) = successes.joined() {
+            claims.add_records(&joined.records, Requests::None)?;
+        }
+        for section in successes.sections() {
+            claims.add_records(&Records::parse(section).ok()?, Requests::None)?;
+        }
         Some(claims)
     }
 

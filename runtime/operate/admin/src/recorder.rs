@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tidings_actors::telemetry::incidents::{IncidentKind, IncidentSink};
 use tidings_api::AttemptOutcome;
-use tidings_core::worker_batches::{DeliveryResult, Outcome};
+use tidings_core::worker_batches::{Attempt, DeliveryResult, Outcomes};
 use tidings_node::observer::Observer;
 use tidings_node_core::{NodeNote, Notice, PauseReason};
 use tidings_types::effect::{Effect, MissedTicket};
@@ -64,9 +64,10 @@ impl Observer for Recorder {
                 effects.iter().for_each(|effect| self.applied(effect, clock, group_text))
             }
             NodeNote::Delivery(Notice::Outcomes { group, member, worker, outcomes }) => {
-                self.record_attempts(*group, *member, *worker, outcomes, clock);
+                let attempts: Vec<_> = outcomes.attempts().collect();
+                self.record_attempts(*group, *member, *worker, outcomes, &attempts, clock);
                 let name = group_text(*group);
-                self.count_outcomes(&name, outcomes);
+                self.count_attempts(&name, &attempts);
                 self.deliveries.lock().of(*group).metric_label = name;
             }
             NodeNote::Delivery(Notice::Paused { group, reason }) => {
@@ -174,7 +175,8 @@ impl Recorder {
         group: GroupId,
         node: NodeId,
         worker: WorkerId,
-        outcomes: &[Outcome],
+        outcomes: &Outcomes,
+        attempts: &[Attempt<'_>],
         clock: &dyn Clock,
     ) {
         let at_ms = clock.wall_ms();
@@ -183,60 +185,58 @@ impl Recorder {
         let GroupRecord { attempts: summary, waiting, cycles, .. } = deliveries.of(group);
         cycles.record(outcomes, now);
         waiting.record(outcomes, now);
-        for outcome in outcomes {
-            match attempt_outcome(&outcome.result) {
-                Some((AttemptOutcome::Failed, _)) if asks_to_wait(&outcome.result) => {}
+        for attempt in attempts {
+            match attempt_outcome(attempt.result) {
+                Some((AttemptOutcome::Failed, _)) if asks_to_wait(attempt.result) => {}
                 Some((AttemptOutcome::Failed | AttemptOutcome::Dead, _)) => {
-                    summary.failed(outcome.attempt, at_ms)
+                    summary.failed(attempt.number, at_ms)
                 }
                 Some((AttemptOutcome::Skipped, _)) => summary.skipped(now),
                 Some((AttemptOutcome::Ignored, _)) => summary.ignored(now),
-                Some(_) => summary.succeeded(outcome.duration, now),
+                Some(_) => summary.succeeded(attempt.duration, now),
                 None => {}
             }
         }
         drop(deliveries);
-        let attempts = outcomes.iter().filter_map(|outcome| {
-            let (label, message) = match outcome.result {
-                DeliveryResult::NotStarted if !outcome.duration.is_zero() => {
+        let records = attempts.iter().filter_map(|attempt| {
+            let (label, message) = match attempt.result {
+                DeliveryResult::NotStarted if !attempt.duration.is_zero() => {
                     (AttemptOutcome::Interrupted, None)
                 }
-                _ => attempt_outcome(&outcome.result)?,
+                _ => attempt_outcome(attempt.result)?,
             };
             Some(AttemptRecord {
                 group,
-                topic: outcome.topic,
-                offset: outcome.offset,
-                attempt: outcome.attempt,
+                topic: attempt.event.topic,
+                offset: attempt.event.offset,
+                attempt: attempt.number,
                 node,
                 worker,
                 at_ms,
-                duration: outcome.duration,
+                duration: attempt.duration,
                 outcome: label,
                 message: message.map(Into::into),
             })
         });
-        self.attempts.record(attempts);
+        self.attempts.record(records);
     }
 
-    fn count_outcomes(&self, group: &str, outcomes: &[Outcome]) {
-        for label in AttemptOutcome::KNOWN {
-            let has_label = |outcome: &&Outcome| {
-                attempt_outcome(&outcome.result).is_some_and(|(found, _)| found == *label)
-            };
-            let n_outcomes = outcomes.iter().filter(has_label).count() as u64;
-            if n_outcomes == 0 {
-                continue;
-            }
+    fn count_attempts(&self, group: &str, attempts: &[Attempt<'_>]) {
+        let outcome_of = |attempt: &Attempt<'_>| Some(attempt_outcome(attempt.result)?.0);
+        for alike in attempts.chunk_by(|a, b| outcome_of(a) == outcome_of(b)) {
+            let outcome = alike.first().and_then(outcome_of);
+            let mut known = AttemptOutcome::KNOWN.iter();
+            let Some(label) = known.find(|label| outcome.as_ref() == Some(label)) else { continue };
             let labels = OutcomeLabel { service: group.to_owned(), outcome: label.as_str() };
-            self.metrics.attempts.get_or_create(&labels).inc_by(n_outcomes);
+            self.metrics.attempts.get_or_create(&labels).inc_by(alike.len() as u64);
             if *label == AttemptOutcome::Ignored {
                 // No handler ran.
                 continue;
             }
             let seconds = self.metrics.handler_seconds.get_or_create(&labels);
-            let timed = outcomes.iter().filter(has_label);
-            timed.for_each(|outcome| seconds.observe(outcome.duration.as_secs_f64()));
+            for attempt in alike {
+                seconds.observe(attempt.duration.as_secs_f64());
+            }
         }
     }
 }

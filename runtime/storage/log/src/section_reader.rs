@@ -24,7 +24,7 @@ const GAP_BYTES_MAX: u64 = 2 << 10;
 /// The maximum number of sections that share a read. This limits the bytes between them.
 const READ_SECTIONS_MAX: usize = 256;
 
-/// Reads these sections of a segment. The blocks are uncompressed, and keep no other bytes in memory.
+/// Reads these sections of a segment. The blocks keep no other bytes in memory, and are already decompressed.
 pub(crate) fn read_blocks(
     segment: &Segment,
     file: &dyn File,
@@ -111,7 +111,7 @@ impl<'a> Section<'a> {
         for run in self.runs {
             let &SectionLocation { first, n_events, index, at, stored_ms, .. } = run;
             let records =
-                if n_events == whole.n_events { whole.detached() } else { cut(&whole, run)? };
+                if n_events == whole.n_events { whole.copied() } else { cut(&whole, run)? };
             let offset_range = OffsetRange { topic, first, n_events };
             blocks.push(Block { offset_range, index, at, stored_ms, records });
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tidings_core::worker_batches::{DeliveryResult, WorkerBatches};
 use tidings_core::{CommandResult, Input, Leader, Message, Output, Parts, member};
 use tidings_log::{MemoryDisk, OpenedLog, Reader, WriteJob, Writer};
+use tidings_node_core::BatchLimits;
 use tidings_node_core::{
     NodeInput, NodeNote, NodeOutput, NodeParts, NodeProcess, SelectionLimits, Task, TaskResult,
 };
@@ -79,6 +80,7 @@ impl<'a> Node<'a> {
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
             tracked_events: TRACKED_POOL_EVENTS,
             selections: SelectionLimits::default(),
+            batches: BatchLimits::default(),
         };
         let mut out = Vec::new();
         let process = NodeProcess::new(parts, now, &mut out);

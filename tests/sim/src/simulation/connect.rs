@@ -104,7 +104,10 @@ impl Simulation {
         running.links.insert(peer, link);
         running.admissions.extend(admission.map(|admission| (peer, admission)));
         self.disturb();
-        self.send_input(at, Input::LinkUp { peer, version: ClusterVersion::NEWEST });
+        // In a fifth of the runs, instances send the reports of the last release.
+        let is_old = self.id(at).is_instance() && self.plan.seed.is_multiple_of(5);
+        let version = if is_old { ClusterVersion::FIRST } else { ClusterVersion::NEWEST };
+        self.send_input(at, Input::LinkUp { peer, version });
     }
 
     /// Sends a message to a process, if there is a link to it.

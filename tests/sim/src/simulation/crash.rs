@@ -80,6 +80,7 @@ impl Simulation {
                     payload_bytes: self.plan.workload.payload_bytes,
                     tracked_events: self.plan.workload.tracked_events,
                     selections: self.plan.selections(),
+                    batches: self.plan.batches(),
                 };
                 AnyProcess::Node(Box::new(NodeProcess::new(parts, self.now(at), &mut out)))
             }

@@ -71,10 +71,10 @@ impl InstanceMetrics {
         group: &str,
         report: &'a BatchReport,
     ) -> Option<&'a str> {
-        let mut n_successes = 0;
+        let mut n_successes = report.outcomes.successes().len() as u64;
         let mut n_failures = 0;
         let mut last_failure = None;
-        for outcome in &report.outcomes {
+        for outcome in report.outcomes.exceptions() {
             match &outcome.result {
                 DeliveryResult::Retry { class: FailureClass::RetryIn, .. } => {}
                 DeliveryResult::Retry { message, .. }

@@ -80,7 +80,7 @@ impl InstanceRole {
     /// Counts the attempts in the report of a worker, and keeps the last failure for operators.
     fn note_report(&self, group: GroupId, report: &BatchReport) {
         // Nothing serves a hosted instance's metrics.
-        if self.is_hosted && report.outcomes.iter().all(|it| it.result.is_success()) {
+        if self.is_hosted && report.outcomes.exceptions().all(|it| it.result.is_success()) {
             return;
         }
         let process = self.driver.process();

@@ -1,13 +1,12 @@
 //! Held batch: a batch at this member, until all of its outcomes are confirmed.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_types::id::{GroupId, TopicId, TypeHash, WorkerId};
 use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::session::{Positions, ResumeBatch, ResumeEvent};
-use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, StateChange};
+use crate::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, Outcome, Successes};
 
 /// One batch with its unconfirmed outcomes.
 #[derive(Debug)]
@@ -19,8 +18,10 @@ pub(super) struct HeldBatch {
     events: Vec<HeldEvent>,
     /// Position and redrive number of events that were dead letters before.
     redriven: Vec<(u32, u64)>,
-    /// Results of the reported events, by position. `None` if a result need not be kept.
-    results: Vec<Option<HeldResult>>,
+    /// Results of the reported events, by position.
+    results: Vec<HeldResult>,
+    /// The blocks of its reports, in order.
+    successes: Vec<Successes>,
     n_unconfirmed: usize,
     /// Whether the member was removed while it held the batch. See [`ResumeBatch::is_in_doubt`].
     pub(super) is_in_doubt: bool,
@@ -28,11 +29,28 @@ pub(super) struct HeldBatch {
     pub(super) is_void: bool,
 }
 
-/// The outcome of an event, until the leader confirms it.
-#[derive(Clone, Debug)]
-struct HeldResult {
-    result: DeliveryResult,
-    change: Option<Arc<StateChange>>,
+/// The outcome of an event, which is kept until the leader confirms it.
+#[derive(Debug)]
+enum HeldResult {
+    /// The next success in the blocks.
+    Success {
+        is_kept: bool,
+    },
+    Exception(Option<Box<Outcome>>),
+}
+
+impl HeldResult {
+    const fn is_kept(&self) -> bool {
+        matches!(self, Self::Success { is_kept: true } | Self::Exception(Some(_)))
+    }
+
+    /// Returns whether it was kept.
+    fn forget(&mut self) -> bool {
+        match self {
+            Self::Success { is_kept } => std::mem::take(is_kept),
+            Self::Exception(outcome) => outcome.take().is_some(),
+        }
+    }
 }
 
 /// The fields that a leader needs to find an event.
@@ -60,6 +78,7 @@ impl HeldBatch {
             events: deliveries.iter().map(events).collect(),
             redriven,
             results: Vec::with_capacity(deliveries.len()),
+            successes: Vec::new(),
             n_unconfirmed: 0,
             is_in_doubt: false,
             is_void: false,
@@ -71,13 +90,19 @@ impl HeldBatch {
     /// # Panics
     /// If there are more outcomes than events. Only a bug in our own worker can cause that.
     pub(super) fn report(&mut self, report: &BatchReport) {
-        for outcome in &report.outcomes {
-            let must_keep = !self.is_void && outcome.result != DeliveryResult::NotStarted;
-            self.n_unconfirmed += usize::from(must_keep);
-            self.results.push(must_keep.then(|| HeldResult {
-                result: outcome.result.clone(),
-                change: outcome.change.clone(),
-            }));
+        for exception in report.outcomes.by_position() {
+            let result = match exception {
+                None => HeldResult::Success { is_kept: !self.is_void },
+                Some(outcome) if self.is_void || outcome.result == DeliveryResult::NotStarted => {
+                    HeldResult::Exception(None)
+                }
+                Some(outcome) => HeldResult::Exception(Some(Box::new(outcome.clone()))),
+            };
+            self.n_unconfirmed += usize::from(result.is_kept());
+            self.results.push(result);
+        }
+        if !self.is_void && !report.outcomes.successes().is_empty() {
+            self.successes.push(report.outcomes.successes().clone());
         }
         self.events.truncate(self.events.len() - report.n_returned as usize);
         assert!(self.results.len() <= self.events.len(), "a report names what was delivered");
@@ -87,7 +112,7 @@ impl HeldBatch {
     /// Forgets the outcomes at the positions that the leader has confirmed.
     pub(super) fn confirm(&mut self, positions: &Positions) {
         for (position, result) in self.results.iter_mut().enumerate() {
-            if positions.contains(position) && result.take().is_some() {
+            if positions.contains(position) && result.forget() {
                 self.n_unconfirmed -= 1;
             }
         }
@@ -97,7 +122,7 @@ impl HeldBatch {
     fn check_invariants(&self) {
         debug_assert_eq!(
             self.n_unconfirmed,
-            self.results.iter().flatten().count(),
+            self.results.iter().filter(|result| result.is_kept()).count(),
             "each result that is kept waits for its confirmation"
         );
         if self.is_void {
@@ -107,7 +132,8 @@ impl HeldBatch {
     }
 
     pub(super) fn void(&mut self) {
-        self.results.fill(None);
+        self.results.fill_with(|| HeldResult::Exception(None));
+        self.successes.clear();
         self.n_unconfirmed = 0;
         self.is_in_doubt = false;
         self.is_void = true;
@@ -132,7 +158,15 @@ impl HeldBatch {
         self.check_invariants();
         let count = |n: usize| u32::try_from(n).expect("a batch is short");
         let n_reported = self.results.len();
-        let results = self.results.iter().map(Option::as_ref);
+        let mut successes = self.successes.iter().flat_map(Successes::outcomes);
+        let results = self.results.iter().map(|result| match result {
+            HeldResult::Success { is_kept: true } => successes.next(),
+            HeldResult::Success { is_kept: false } => {
+                successes.next();
+                None
+            }
+            HeldResult::Exception(outcome) => outcome.as_deref().cloned(),
+        });
         let results = results.chain(std::iter::repeat(None));
         let events = (0..).zip(&self.events).zip(results);
         let events =
@@ -142,7 +176,7 @@ impl HeldBatch {
             redriven.map(|&(_, number)| number)
         };
         let event =
-            |((position, event), result): ((usize, &HeldEvent), Option<&HeldResult>)| ResumeEvent {
+            |((position, event), result): ((usize, &HeldEvent), Option<Outcome>)| ResumeEvent {
                 position: count(position),
                 topic: event.topic,
                 offset: event.offset,
@@ -151,8 +185,8 @@ impl HeldBatch {
                 epoch: event.epoch,
                 attempt: event.attempt,
                 redrive: redrive(count(position)),
-                result: result.map(|held| held.result.clone()),
-                change: result.and_then(|held| held.change.clone()),
+                change: result.as_ref().and_then(|outcome| outcome.change.clone()),
+                result: result.map(|outcome| outcome.result),
             };
         ResumeBatch {
             group,

@@ -3,7 +3,7 @@
 use tidings_types::limits::RESUME_PART_BYTES_MAX;
 
 use crate::session::{Resume, ResumeBatch};
-use crate::worker_batches::{BatchReport, DeliveryResult, Outcome, StateChange};
+use crate::worker_batches::{BatchReport, DeliveryResult, Outcome, Outcomes, StateChange};
 
 /// Approximate size of an event without the content of its result.
 const EVENT_BYTES: usize = 64;
@@ -61,23 +61,23 @@ impl ResumeParts {
 
 /// Splits a report if it is too large for one message.
 pub(super) fn split_report(report: BatchReport, mut each: impl FnMut(BatchReport)) {
-    let total: usize = report.outcomes.iter().map(outcome_bytes).sum();
-    if total <= RESUME_PART_BYTES_MAX {
+    let successes = report.outcomes.successes();
+    let listed_bytes: usize = report.outcomes.exceptions().map(outcome_bytes).sum();
+    if successes.len() * EVENT_BYTES + successes.n_bytes() + listed_bytes <= RESUME_PART_BYTES_MAX {
         return each(report);
     }
     let BatchReport { batch, outcomes, n_returned, is_last, duration } = report;
-    let mut piece =
-        BatchReport { batch, outcomes: Vec::new(), n_returned: 0, is_last: false, duration };
+    let mut piece = Vec::new();
     let mut n_piece = 0;
-    for outcome in outcomes {
+    for outcome in outcomes.into_vec() {
         let n_more = outcome_bytes(&outcome);
         if n_piece > 0 && n_piece + n_more > RESUME_PART_BYTES_MAX {
-            let outcomes = std::mem::take(&mut piece.outcomes);
-            each(BatchReport { outcomes, ..piece });
+            let outcomes = Outcomes::listed(std::mem::take(&mut piece));
+            each(BatchReport { batch, outcomes, n_returned: 0, is_last: false, duration });
             n_piece = 0;
         }
         n_piece += n_more;
-        piece.outcomes.push(outcome);
+        piece.push(outcome);
     }
-    each(BatchReport { n_returned, is_last, ..piece });
+    each(BatchReport { batch, outcomes: Outcomes::listed(piece), n_returned, is_last, duration });
 }

@@ -2,6 +2,7 @@
 
 use tidings_types::id::GroupId;
 use tidings_types::seam::TurnTime;
+use tidings_types::version::ClusterVersion;
 
 use crate::member;
 use crate::message::Message;
@@ -66,6 +67,9 @@ impl<R> Process<R> {
     pub(super) fn flush_member(&mut self, out: &mut Vec<Output<R>>) {
         while let Some((session, message)) = self.member.next_message() {
             if let Some(to) = self.leader_id() {
+                // Only this process itself is no peer with a link.
+                let version = self.version_of(to).unwrap_or(ClusterVersion::NEWEST);
+                let message = message.for_version(version);
                 out.push(Output::Send { to, message: Message::ToLeader { session, message } });
             }
         }

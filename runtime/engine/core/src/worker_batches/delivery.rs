@@ -209,6 +209,14 @@ impl DeliveryResult {
         self
     }
 
+    /// The sections that are published with it.
+    pub fn emitted(&self) -> &[Bytes] {
+        match self {
+            Self::DoneEmitting(emitted) | Self::Reacted(emitted) => emitted,
+            _ => &[],
+        }
+    }
+
     /// The stack trace for the dead letter.
     pub const fn trace(&self) -> Option<&StackTrace> {
         match self {

@@ -61,8 +61,8 @@ fn failed() -> DeliveryResult {
 }
 
 fn reported(report: &BatchReport) -> Vec<(u64, DeliveryResult)> {
-    let outcomes = report.outcomes.iter();
-    outcomes.map(|outcome| (outcome.offset.get(), outcome.result.clone())).collect()
+    let outcomes = report.outcomes.clone().into_vec().into_iter();
+    outcomes.map(|outcome| (outcome.offset.get(), outcome.result)).collect()
 }
 
 const START: Duration = Duration::from_secs(9);
@@ -158,7 +158,7 @@ fn the_traces_of_a_batch_share_a_limit() {
         while batches.next(START, true).is_some() {
             batches.finish(dead.clone(), START);
         }
-        let outcomes = batches.take_report(START).unwrap().outcomes;
+        let outcomes = batches.take_report(START).unwrap().outcomes.into_vec();
         let sizes: Vec<_> =
             outcomes.iter().map(|it| it.result.trace().unwrap().n_bytes()).collect();
         assert_eq!((sizes.len(), sizes[0]), (100, STACK_TRACE_BYTES_MAX));
@@ -280,7 +280,7 @@ fn each_event_gets_one_outcome_in_order() {
         let mut n_returned = 0;
         for report in reports {
             assert_eq!(report.batch, BatchId::new(n_ended + 1), "seed {seed}");
-            for outcome in &report.outcomes {
+            for outcome in report.outcomes.clone().into_vec() {
                 assert_eq!(outcome.offset.get(), n_reported, "seed {seed}");
                 n_reported += 1;
             }
@@ -325,7 +325,7 @@ fn changes_of(calls: Vec<Call>) -> Vec<StateChange> {
         batches.change_row(row, entries);
         batches.finish(result, START);
     }
-    let outcomes = batches.take_report(START).unwrap().outcomes;
+    let outcomes = batches.take_report(START).unwrap().outcomes.into_vec();
     outcomes.into_iter().filter_map(|outcome| outcome.change.map(Arc::unwrap_or_clone)).collect()
 }
 

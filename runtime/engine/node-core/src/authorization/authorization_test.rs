@@ -489,7 +489,7 @@ fn compressed_rows_are_checked_with_their_uncompressed_size() {
             entries: EntryWrites::default(),
         };
         if let ToLeader::Report { report, .. } = &mut message {
-            report.outcomes.iter_mut().for_each(|it| it.change = Some(Arc::new(change.clone())));
+            report.outcomes = with_change(report.outcomes.clone(), &change);
         }
         Cluster::new().pass(message).err()
     };
@@ -503,6 +503,11 @@ fn compressed_rows_are_checked_with_their_uncompressed_size() {
     assert_eq!(send(row, 8), Some(BadMessage::TooLarge));
 }
 
+fn with_change(outcomes: Outcomes, change: &StateChange) -> Outcomes {
+    let changed = |outcome| Outcome { change: Some(Arc::new(change.clone())), ..outcome };
+    outcomes.into_vec().into_iter().map(changed).collect()
+}
+
 #[test]
 fn entries_keep_their_limits() {
     let send = |map: &str, n_entries: usize, n_bytes: usize| {
@@ -512,7 +517,7 @@ fn entries_keep_their_limits() {
         let mut message = report(OWN, &[DeliveryResult::Done]);
         let change = StateChange { key: "k".into(), seen: 0, n_events: 1, row: None, entries };
         if let ToLeader::Report { report, .. } = &mut message {
-            report.outcomes[0].change = Some(Arc::new(change));
+            report.outcomes = with_change(report.outcomes.clone(), &change);
         }
         Cluster::new().pass(message).err()
     };
@@ -542,7 +547,11 @@ fn a_forbidden_emit_is_a_failed_attempt_in_reports_and_in_resumes() {
     ];
     let passed = [emit(ALLOWED), DeliveryResult::Reacted(Vec::new()), failure, emit(ALLOWED)];
     for message in [report, resume] {
-        assert_eq!(cluster.pass(message(OWN, &sent)), Ok(message(OWN, &passed)));
+        let mut expected = message(OWN, &passed);
+        if let ToLeader::Report { report, .. } = &mut expected {
+            report.outcomes = Outcomes::listed(report.outcomes.clone().into_vec());
+        }
+        assert_eq!(cluster.pass(message(OWN, &sent)), Ok(expected));
     }
 }
 

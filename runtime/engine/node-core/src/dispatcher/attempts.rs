@@ -8,6 +8,7 @@ use crate::dispatcher::Dispatcher;
 use crate::dispatcher::events::tracked_events::Stage;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::scheduler::EarlierEvents;
+use crate::dispatcher::turn::Clocks;
 
 /// What the leader knows of an attempt that a process claims.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +26,18 @@ impl Dispatcher {
     pub(crate) fn client_of(&self, group: GroupId, member: NodeId) -> Option<ClientKey> {
         let members = &self.groups.get(&group)?.members;
         Some(members.get(members.find(member)?).client())
+    }
+
+    /// Whether an attempt may be in a healthy batch, where [`Self::attempt_state`] does not find it.
+    pub(crate) fn has_healthy_in_flight(&self, group: GroupId) -> bool {
+        self.groups
+            .get(&group)
+            .is_some_and(|found| found.scheduler.healthy_in_flight().next().is_some())
+    }
+
+    /// Takes the healthy batches of an existing group apart.
+    pub(crate) fn track_all_events(&mut self, now: Clocks, group: GroupId) {
+        self.turn(now, |this| this.with_group(group, |_, _| ()));
     }
 
     /// The state of the attempt for which a process has sent a request.

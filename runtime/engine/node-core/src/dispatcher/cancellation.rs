@@ -24,6 +24,7 @@ impl Dispatcher {
         self.groups.get(&group).is_some_and(|found| {
             let scheduler = &found.scheduler;
             scheduler.is_claimed(event)
+                || scheduler.healthy_in_flight().any(|(_, healthy)| healthy == event)
                 || scheduler
                     .find(event)
                     .is_some_and(|id| scheduler.get(id).stage() == Stage::InFlight)
@@ -84,6 +85,6 @@ impl GroupDispatcher {
         if self.scheduler.get(id).position.is_some() {
             self.scheduler.keep_order(id, &mut DeliveryResult::NotStarted);
         }
-        self.commits.void_failures(self.scheduler.key_hash(id));
+        self.commits.void_failures(self.scheduler.key_hash(id), &self.scheduler);
     }
 }

@@ -8,6 +8,7 @@ use tidings_types::layout::catch_up::TopicType;
 use tidings_types::offset::TopicOffset;
 
 use crate::dispatcher::Dispatcher;
+use crate::dispatcher::events::healthy_batch::HealthyBatch;
 use crate::dispatcher::members::event_types::Handling;
 
 /// Identifies a time in which a group starts no event, because it waits for a catch-up. A seek begins another one.
@@ -29,8 +30,12 @@ impl Dispatcher {
 
     /// The events of a group that are at a member, or whose outcome is not committed.
     pub(crate) fn delivered_events(&self, group: GroupId) -> BTreeSet<TopicOffset> {
-        let found = self.groups.get(&group);
-        found.into_iter().flat_map(|found| found.scheduler.events().delivered()).collect()
+        let Some(found) = self.groups.get(&group) else { return BTreeSet::new() };
+        let healthy = found.scheduler.healthy_batches().filter(|batch| batch.sent.is_some());
+        healthy
+            .flat_map(HealthyBatch::addresses)
+            .chain(found.scheduler.events().delivered())
+            .collect()
     }
 
     /// How the versions that last ran a group treat a type; `None` if none has run in this term.

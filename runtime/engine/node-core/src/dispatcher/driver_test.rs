@@ -32,14 +32,19 @@ use tidings_types::limits::{DELIVERY_BYTES_MAX, DELIVERY_EVENTS_MAX};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{LogIndex, Offset, TopicOffset};
 use tidings_types::seam::{Rng, SplitMix, millis};
+use tidings_types::version::ClusterVersion;
 
 use crate::dispatcher::failures::dead_letters_test::DeadLetterRows;
-use crate::dispatcher::{Clocks, Dispatcher, Outbox};
+use crate::dispatcher::{BatchLimits, Clocks, Dispatcher, Outbox};
 use crate::failure_detector::FailureDetector;
 use crate::output::Notice;
 use crate::task::{EventRead, ReadResult, StoreQuery, StoreRead, StoreResult};
 
 pub(super) const NODE: NodeId = NodeId::new(1);
+
+fn n_acked(acks: &Bytes) -> u32 {
+    Acks::parse(acks.clone()).unwrap().ranges.iter().map(|range| range.len).sum()
+}
 
 /// An event as one group sees it.
 type Seen = (GroupId, TopicId, Offset);
@@ -173,6 +178,7 @@ pub(super) struct World {
     pub(super) n_seeks: usize,
     /// Bytes of payloads and number of events that the dispatcher may hold.
     pools: Option<(usize, usize)>,
+    batch_limits: Option<BatchLimits>,
 }
 
 impl World {
@@ -242,6 +248,7 @@ impl World {
             n_claimed: 0,
             n_seeks: 0,
             pools: None,
+            batch_limits: None,
         };
         world.create_groups(names);
         world.start(NODE, 1, Member::alone(Incarnation::new(1)));
@@ -258,8 +265,19 @@ impl World {
         self.dispatcher = self.new_dispatcher(Token::new(1 << 40));
     }
 
+    /// Lets all dispatchers of this world use healthy batches from one event on. Must come before the first term.
+    pub(super) fn use_healthy_batches(&mut self) {
+        self.command(Command::RaiseVersion(ClusterVersion::SECOND));
+        self.batch_limits = Some(BatchLimits { healthy_events_min: 1, ..BatchLimits::default() });
+        self.dispatcher = self.new_dispatcher(Token::new(1 << 40));
+    }
+
     fn new_dispatcher(&self, first: Token) -> Dispatcher {
-        let dispatcher = Dispatcher::new(first);
+        let mut dispatcher = Dispatcher::new(first);
+        if let Some(limits) = self.batch_limits {
+            dispatcher = dispatcher.with_batch_limits(limits);
+            dispatcher.set_version(ClusterVersion::SECOND);
+        }
         let Some((payload_bytes, n_events)) = self.pools else { return dispatcher };
         dispatcher.with_payload_bytes(payload_bytes).with_tracked_events(n_events)
     }
@@ -400,11 +418,13 @@ impl World {
             ended_claims,
             ..
         } = std::mem::take(self.dispatcher.outbox());
-        for Proposal { kind, may_wait, .. } in &proposals {
+        for Proposal { kind, may_wait, body, .. } in &proposals {
             assert!(self.is_leading, "proposed without leading");
-            // The acks of gaps are urgent, because delivery waits for them.
+            // The acks of gaps are urgent, because delivery waits for them. So are those of healthy batches.
             let has_gaps = || self.log.values().flatten().any(Block::is_gap);
-            assert!(*may_wait == (*kind == SectionKind::Acks) || (!may_wait && has_gaps()));
+            let may_be_urgent = *kind == SectionKind::Acks
+                && (has_gaps() || self.batch_limits.is_some() || n_acked(body) >= 128);
+            assert!(*may_wait == (*kind == SectionKind::Acks) || (!may_wait && may_be_urgent));
         }
         assert!(reads.iter().all(|read| read.max_bytes > 0));
         self.proposals.extend(proposals);
@@ -1275,7 +1295,7 @@ impl World {
         }
         let Some(found) = self.workers.get_mut(&(node, group, worker)) else { return };
         let Some(report) = found.reports.pop_front() else { return };
-        for outcome in &report.outcomes {
+        for outcome in report.outcomes.clone().into_vec() {
             let seen = (group, outcome.topic, outcome.offset);
             let is_its = |out: &InFlight| (out.node, out.batch) == (node, report.batch);
             let Some(_) = self.in_flight.get(&seen).filter(|out| is_its(out)) else {

@@ -52,7 +52,7 @@ impl Dispatcher {
                     scheduler.get(id).is_settled && scope.has_key_hash(scheduler.key_hash(id))
                 };
                 group.interrupt(is_erased, turn);
-                group.commits.forget_cancelled_timers(scope);
+                group.commits.forget_cancelled_timers(scope, &group.scheduler);
                 group.scan.drop_fetched();
                 group.scheduler.forget_erased(scope);
                 group.timers.iter_mut().for_each(|timers| timers.abandon_read());

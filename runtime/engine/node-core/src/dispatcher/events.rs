@@ -1,5 +1,6 @@
 //! The unsettled events of a group: how they are read, tracked and queued by key.
 
+pub(super) mod healthy_batch;
 pub(super) mod key_table;
 pub(super) mod log_scan;
 pub(super) mod offset_index;

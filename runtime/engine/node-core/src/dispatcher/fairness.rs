@@ -11,3 +11,4 @@ pub(super) mod priority_classes;
 mod tenant_limits_test;
 pub(super) mod tenants;
 pub(super) mod token_bucket;
+pub(super) mod window;

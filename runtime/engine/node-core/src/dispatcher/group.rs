@@ -16,6 +16,7 @@
 mod claims;
 mod delivery;
 mod effects;
+mod healthy;
 mod reports;
 mod status;
 mod work;
@@ -58,6 +59,7 @@ pub(super) struct GroupDispatcher {
     pub(super) isolation: Option<Isolation>,
     /// The uncommitted outcomes and edits of keys; empty unless the group is stateful.
     pub(super) commits: KeyCommits,
+    healthy: healthy::HealthyCommits,
     /// The timers of keys; `None` unless the group is stateful.
     pub(super) timers: Option<Timers>,
     /// The first batch after the last seek of this term. Only the successes of earlier batches still count.
@@ -134,6 +136,11 @@ impl GroupDispatcher {
         self.expire_claims(turn);
         self.scheduler.set_workers(self.members.workers().sum());
         self.scheduler.set_candidates(self.members.candidates(turn.sessions));
+        let n_at_workers = self.members.n_events_at_workers(self.scheduler.batches());
+        self.scheduler.set_least_window(turn.limits.window_events_min, n_at_workers);
+        let is_served = self.members.can_deliver(turn.sessions) && !self.awaits_cell;
+        self.review_healthy(is_served && self.may_deliver(), turn);
+        self.propose_healthy(turn);
         let poison_wait_ms = self.poison_events_wait_until_ms(turn);
         self.scheduler.hold_poison_events(poison_wait_ms.is_some());
 
@@ -155,7 +162,7 @@ impl GroupDispatcher {
             self.apply_result(id, &mut result, turn);
         }
 
-        if self.members.can_deliver(turn.sessions) && !self.awaits_cell {
+        if is_served {
             self.serve_members(turn);
         } else {
             // Nothing starts, but other groups may be waiting for the processes that this group holds.
@@ -191,8 +198,7 @@ impl GroupDispatcher {
 
     /// Scans and delivers until neither makes progress, and then requests the next events.
     fn serve_members(&mut self, turn: &mut TurnContext<'_>) {
-        let may_deliver =
-            !self.is_paused && !self.is_on_hold && !self.is_throttled && !self.is_catching_up;
+        let may_deliver = self.may_deliver();
         // Delivering makes room for new events, and new events give more to deliver.
         self.scan_events(may_deliver, turn);
         loop {
@@ -211,6 +217,10 @@ impl GroupDispatcher {
             self.scan.request_reads(turn);
             self.scheduler.request_loads(turn);
         }
+    }
+
+    const fn may_deliver(&self) -> bool {
+        !self.is_paused && !self.is_on_hold && !self.is_throttled && !self.is_catching_up
     }
 
     /// Reading waits until the gaps that earlier reads have found are acked.
@@ -241,10 +251,20 @@ impl GroupDispatcher {
         if !own_topics.is_empty() {
             self.scheduler.weigh_due_scan(may_deliver, self.scan.n_unread());
         }
-        while self.scheduler.wants_event(may_deliver, n_scanned % SCAN_CHUNK_EVENTS > 0, seeks_due)
-            && let Some(scanned) = self.scan.next(turn)
-        {
+        let mut healthy_size = self.healthy_size(may_deliver, turn);
+        let mut is_filling = false;
+        while self.scheduler.wants_event(may_deliver, is_filling, seeks_due) {
+            if let Some(size) = healthy_size
+                && self.scan.n_unread() >= turn.limits.healthy_events_min as u64
+                && let n_more @ 1.. = self.scheduler.scan_healthy(&mut self.scan, size, turn)
+            {
+                n_scanned += n_more;
+                continue;
+            }
+            healthy_size = None;
+            let Some(scanned) = self.scan.next(turn) else { break };
             n_scanned += 1;
+            is_filling = n_scanned % SCAN_CHUNK_EVENTS > 0;
             self.scheduler.add_scanned(scanned);
         }
         n_scanned > 0
@@ -271,6 +291,7 @@ impl GroupDispatcher {
             .chain(self.scheduler.row_wake_ms())
             .chain(self.scheduler.claim_wake_ms())
             .chain(self.commits.wake_ms())
+            .chain(self.healthy_wake_ms())
             .chain(self.gaps.wake_ms())
             .chain(self.scan.filtered.wake_ms())
             .chain(self.outcome_queue.wakes_ms().into_iter().flatten())

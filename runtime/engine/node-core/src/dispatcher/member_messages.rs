@@ -85,7 +85,10 @@ impl Dispatcher {
             self.send_group_deleted(member, group);
             return Ok(());
         }
-        self.with_group(group, |group, turn| {
+        self.with_healthy_batches(group, |group, turn| {
+            if !matches!(message, ToLeader::Report { .. }) {
+                group.take_all_apart(turn);
+            }
             let member_idx = group.members.find_or_add(member);
             apply_group_message(group, member_idx, message, turn)
         })
@@ -263,7 +266,10 @@ fn apply_group_message(
         ToLeader::Report { worker, report, .. } => {
             group.report(member_idx, worker, report, turn)?
         }
-        ToLeader::Resume(_) | ToLeader::Received { .. } | ToLeader::Ping { .. } => {}
+        ToLeader::Resume(_)
+        | ToLeader::Received { .. }
+        | ToLeader::Ping { .. }
+        | ToLeader::ListedReport { .. } => {}
     }
     Ok(())
 }

@@ -131,8 +131,11 @@ fn shrink_pools(world: &mut World, seed: u64) {
 }
 
 fn run(seed: u64, n_steps: usize, faults: Faults) -> World {
+    run_in(World::new(seed, N_WORKERS), seed, n_steps, faults)
+}
+
+fn run_in(mut world: World, seed: u64, n_steps: usize, faults: Faults) -> World {
     let _seed = Seed(seed);
-    let mut world = World::new(seed, N_WORKERS);
     world.replies_are_slow = true;
     world.defers_advances = true;
     shrink_pools(&mut world, seed);
@@ -435,8 +438,11 @@ fn one_step_with_members(world: &mut World, faults: MemberFaults) {
 }
 
 fn run_with_members(seed: u64, n_steps: usize, faults: MemberFaults) -> World {
+    run_with_members_in(World::with_nodes(seed, 2, 3), seed, n_steps, faults)
+}
+
+fn run_with_members_in(mut world: World, seed: u64, n_steps: usize, faults: MemberFaults) -> World {
     let _seed = Seed(seed);
-    let mut world = World::with_nodes(seed, 2, 3);
     world.replies_are_slow = true;
     shrink_pools(&mut world, seed);
     world.lead();
@@ -490,4 +496,21 @@ fn suspended_and_killed_members_lose_nothing() {
         seeds.count() * 5 / 12 < n_with_removals,
         "members were removed in only {n_with_removals} runs"
     );
+}
+
+/// The same promises must hold when most events begin in healthy batches, which each fault takes apart.
+#[test]
+fn healthy_batches_keep_all_promises() {
+    for seed in seeds(6_002..6_042) {
+        let mut world = World::new(seed, N_WORKERS);
+        world.use_healthy_batches();
+        run_in(world, seed, 2_000, Faults { leader_changes: true, reassignments: seed % 3 == 0 });
+
+        let mut world = World::with_nodes(seed, 2, 3);
+        world.use_healthy_batches();
+        let has_removals = seed % 3 == 1;
+        let faults = MemberFaults { joins: true, pauses: has_removals, kills: has_removals };
+        let world = run_with_members_in(world, seed, 8_000, faults);
+        assert!(has_removals || !world.may_repeat, "no member was removed");
+    }
 }

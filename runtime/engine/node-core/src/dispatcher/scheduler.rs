@@ -10,7 +10,8 @@
 //! [`Scheduler::place`] decides where a key waits. Every change of an event ends with it.
 //! [`gates`] has the rules, [`cache`] decides which payloads are in memory, and [`batch`] takes ready
 //! events. [`routes`] says which members suit an event, and [`blame`] which failures use an attempt. [`shares`] puts
-//! events into classes, and says which class is next.
+//! events into classes, and says which class is next. While all gates are open, [`healthy`] keeps most events in a compact
+//! form.
 
 mod backlog;
 mod batch;
@@ -18,6 +19,7 @@ mod blame;
 mod cache;
 mod claims;
 mod gates;
+mod healthy;
 mod routes;
 mod rows;
 mod shares;
@@ -40,7 +42,9 @@ use tidings_types::offset::{Offset, TopicOffset};
 use crate::dispatcher::events::key_table::{AttemptKind, KeyTable};
 use crate::dispatcher::events::log_scan::ScannedEvent;
 use crate::dispatcher::events::offset_index::OffsetIndex;
-use crate::dispatcher::events::tracked_events::{Stage, TrackedEvent, TrackedEvents, TrackedId};
+use crate::dispatcher::events::tracked_events::{
+    KeyId, Stage, TrackedEvent, TrackedEvents, TrackedId,
+};
 use crate::dispatcher::failures::breaker::CircuitBreakers;
 use crate::dispatcher::failures::breaker_names::BreakerNames;
 use crate::dispatcher::failures::event_history::EventHistory;
@@ -51,6 +55,7 @@ use crate::dispatcher::fairness::local_limit::{CellShare, LocalLimit};
 use crate::dispatcher::fairness::priority_classes::{ClassTurns, Priorities, PriorityClass};
 use crate::dispatcher::fairness::tenants::{Rounds, Tenants};
 use crate::dispatcher::fairness::token_bucket::TokenBucket;
+use crate::dispatcher::fairness::window::Window;
 use crate::dispatcher::members::event_types::{EventTypes, MemberIdx};
 use crate::dispatcher::members::in_flight::{InFlightBatches, Reported, SentBatch};
 use crate::held_keys::HeldKeys;
@@ -58,6 +63,7 @@ use crate::held_keys::HeldKeys;
 pub(super) use batch::BatchSize;
 pub(super) use blame::Blame;
 pub(super) use claims::Resumable;
+pub(super) use healthy::TakenApart;
 pub(super) use routes::Candidate;
 
 /// The unsettled events of one group, from their read until their settlement.
@@ -66,6 +72,8 @@ pub(super) struct Scheduler {
     table: KeyTable,
     index: OffsetIndex,
     batches: InFlightBatches,
+    healthy: healthy::Healthy,
+    window: Window,
     pub(super) types: EventTypes,
     pub(super) held_keys: HeldKeys,
     claims: claims::Claims,
@@ -341,7 +349,7 @@ impl Scheduler {
         if self.get(id).order.is_none() {
             // An event that is not read yet has no place in the queue of its key.
             is_pending |= key.n_in_flight() > 1;
-            is_pending |= self.rows.as_ref().is_some_and(|rows| rows.is_locked(key.hash));
+            is_pending |= key.lock.is_some();
         } else {
             for earlier in self.table.queue_from(key.first()).take_while(|&other| other != id) {
                 if !matches!(self.get(earlier).stage(), Stage::InFlight | Stage::Reported) {
@@ -420,7 +428,7 @@ impl Scheduler {
 
     /// See [`InFlightBatches::take_confirmations`].
     pub(super) fn take_confirmations(&mut self) -> BTreeMap<MemberIdx, Vec<(BatchId, Positions)>> {
-        self.batches.take_confirmations()
+        self.batches.take_confirmations(&mut self.window, self.turn.now_ms)
     }
 
     /// Moves an event whose outcome goes to the log to this stage. Unless it is done, it blocks its key until the
@@ -455,6 +463,7 @@ impl Scheduler {
     /// Settles events. An event that is in flight keeps its key until it returns. Returns whether
     /// one of the events was redriven.
     pub(super) fn settle(&mut self, topic: TopicId, offsets: Range<Offset>) -> bool {
+        self.settle_healthy(topic, &offsets);
         let mut ids = Vec::new();
         let mut has_redriven = false;
         self.index.remove(topic, offsets, &mut ids);
@@ -559,8 +568,13 @@ impl Scheduler {
         self.end_turns(id);
         self.table.untrack(id);
         self.place(key);
-        if let (Some(hash), Some(rows)) = (self.table.remove_if_unused(key), &mut self.rows) {
-            rows.release(hash);
+        self.remove_key_if_unused(key);
+    }
+
+    fn remove_key_if_unused(&mut self, key: KeyId) {
+        if self.table.key(key).is_unused() {
+            self.forget_row(key);
+            self.table.remove(key);
         }
     }
 

@@ -10,6 +10,7 @@ use tidings_replica::Proposal;
 use tidings_types::id::{GroupId, NodeId, Token};
 use tidings_types::layout::command::{Command, PoisonEvent};
 use tidings_types::layout::entry::SectionKind;
+use tidings_types::layout::records::Records;
 use tidings_types::limits::MEMBER_UNRECEIVED_BYTES_MAX;
 
 use crate::dispatcher::failures::poison_turns::PoisonTurns;
@@ -33,6 +34,24 @@ pub struct Clocks {
     pub wall_ms: u64,
 }
 
+/// When the dispatcher handles events in bulk. Nodes use the default; tests lower the limits, so that their small loads
+/// are merged, refused and taken apart all the time.
+#[derive(Clone, Copy, Debug)]
+pub struct BatchLimits {
+    /// The fewest unread events, and the smallest batch of any member, with which the scan fills healthy batches.
+    pub healthy_events_min: usize,
+    /// The fewest key transactions with emitted events that are merged into one.
+    pub merged_keys_min: usize,
+    /// The smallest window of a group's events in flight.
+    pub window_events_min: usize,
+}
+
+impl Default for BatchLimits {
+    fn default() -> Self {
+        Self { healthy_events_min: 32, merged_keys_min: 8, window_events_min: 4_096 }
+    }
+}
+
 /// The results of the dispatcher's turns, until the process takes them.
 #[derive(Debug, Default)]
 pub struct Outbox {
@@ -40,6 +59,8 @@ pub struct Outbox {
     pub messages: VecDeque<(NodeId, SessionId, ToMember)>,
     /// Outcomes for the log, in order. Each proposal must be reported as applied or as lost.
     pub proposals: Vec<Proposal>,
+    /// The compressed sections in these proposals whose events may be decompressed already.
+    pub decompressed: Vec<Records>,
     /// The events whose last crash the log should take back. If that is lost, the crash counts.
     pub retracted_crashes: Vec<PoisonEvent>,
     /// The commands that end rejected and expired claims. If one is lost, a repeated claim is judged again.
@@ -106,6 +127,9 @@ pub(super) struct TurnContext<'a> {
     pub(super) sessions: &'a mut Sessions,
     /// The memory that the group may use.
     pub(super) budget: Budget,
+    pub(super) limits: BatchLimits,
+    /// Whether all replicas can apply merged transactions.
+    pub(super) may_merge: bool,
     pub(super) poison_turns: &'a mut PoisonTurns,
     pub(super) reserved: &'a mut ReservedProcesses,
     /// The nodes that were removed from the cluster.
@@ -117,12 +141,17 @@ impl TurnContext<'_> {
     /// Proposes a section and keeps its content.
     pub(super) fn propose(&mut self, pending: PendingProposal, body: Bytes) {
         let (kind, may_wait) = match pending {
-            PendingProposal::Outcomes(PendingOutcomes::Acks { .. }) => (SectionKind::Acks, true),
+            PendingProposal::Outcomes(PendingOutcomes::Acks { ref acked, .. }) => {
+                (SectionKind::Acks, acked.may_wait())
+            }
             PendingProposal::Outcomes(PendingOutcomes::Transaction(_)) => {
                 (SectionKind::Transaction, false)
             }
             PendingProposal::Gaps(_) | PendingProposal::Filtered(_) => (SectionKind::Acks, false),
-            PendingProposal::Keys { .. } => (SectionKind::KeyTransactions, false),
+            PendingProposal::Keys { is_merged: false, .. } => (SectionKind::KeyTransactions, false),
+            PendingProposal::Keys { is_merged: true, .. } | PendingProposal::Healthy(_) => {
+                (SectionKind::MergedTransaction, false)
+            }
             PendingProposal::Outcomes(PendingOutcomes::DeadLetter(_)) | PendingProposal::Timers => {
                 (SectionKind::Command, false)
             }

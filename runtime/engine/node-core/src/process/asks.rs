@@ -20,7 +20,7 @@ impl<R> NodeProcess<R> {
     pub(super) fn check_successes(&self, now: TurnTime, message: &mut ToLeader) {
         match message {
             ToLeader::Report { group, report, .. } => {
-                for outcome in &mut report.outcomes {
+                for outcome in report.outcomes.exceptions_mut() {
                     let event = TopicOffset::new(outcome.topic, outcome.offset);
                     self.check_success(now, *group, event, outcome.attempt, &mut outcome.result);
                     self.skip_reaction_if_cancelling(*group, event, &mut outcome.result);

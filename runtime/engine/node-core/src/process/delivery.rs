@@ -38,6 +38,12 @@ impl<R> NodeProcess<R> {
             }
             Work::EventsRead(read, result) => {
                 let result = self.without_erased(read.from, result);
+                if let ReadResult::Blocks(blocks) = &result
+                    && self.delivery.reader.read_tail(read.topic, read.from, 0) == TailRead::Miss
+                {
+                    let n_members = self.delivery.dispatcher.n_members(read.group);
+                    self.delivery.sent_sections.keep_backlog(now.mono, blocks, n_members);
+                }
                 self.dispatch(now, |dispatcher, now| dispatcher.end_read(now, read, result));
             }
             Work::StoreRead(result) => {
@@ -161,6 +167,7 @@ impl<R> NodeProcess<R> {
     fn advance_dispatcher(&mut self, now: TurnTime) {
         let clocks = self.clocks(now);
         self.delivery.n_unadvanced_events = 0;
+        self.delivery.dispatcher.set_version(self.replica.state().version());
         self.delivery.dispatcher.advance(clocks);
         self.take_proposals();
         if let Some(at_ms) = self.delivery.dispatcher.wake_at_ms() {
@@ -176,6 +183,9 @@ impl<R> NodeProcess<R> {
 
     fn take_proposals(&mut self) {
         self.proposals.append(&mut self.delivery.dispatcher.outbox().proposals);
+        for batch in mem::take(&mut self.delivery.dispatcher.outbox().decompressed) {
+            self.keep_until_committed(batch);
+        }
         let events = mem::take(&mut self.delivery.dispatcher.outbox().retracted_crashes);
         if !events.is_empty() {
             self.propose_command(Command::RetractCrash { events });

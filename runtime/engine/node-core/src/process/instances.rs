@@ -18,6 +18,7 @@ use tidings_core::{Message, Output};
 use tidings_types::id::{GroupId, NodeId, ProcessId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::CommitMark;
+use tidings_types::layout::records::Records;
 use tidings_types::seam::TurnTime;
 
 use crate::authorization::{Principal, Verdict};
@@ -98,9 +99,14 @@ impl<R> NodeProcess<R> {
 
     fn keep_decompressed(&mut self, findings: &Findings) {
         for batch in findings.iter().flatten().filter_map(|claims| claims.batch.as_ref()) {
-            if self.delivery.dispatcher.n_subscribers(batch.topic) > 0 {
-                self.instances.screened_batches.push(batch.clone());
-            }
+            self.keep_until_committed(batch.clone());
+        }
+    }
+
+    /// Keeps the decompressed events of a batch that is about to be proposed, if the dispatcher will need them.
+    pub(super) fn keep_until_committed(&mut self, batch: Records) {
+        if self.delivery.dispatcher.n_subscribers(batch.topic) > 0 {
+            self.instances.screened_batches.push(batch);
         }
     }
 

@@ -34,6 +34,7 @@ use tidings_types::seam::{SplitMix, TurnTime};
 use tidings_types::sync::ByteGate;
 use tidings_types::version::ClusterVersion;
 
+use crate::dispatcher::BatchLimits;
 use crate::input::NodeInput;
 use crate::output::NodeOutput;
 use crate::process::{NodeParts, NodeProcess, PIECE_MAX, SelectionLimits, Work};
@@ -89,6 +90,7 @@ impl Node {
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
             tracked_events: TRACKED_POOL_EVENTS,
             selections: SelectionLimits::default(),
+            batches: BatchLimits::default(),
         };
         let mut out = Vec::new();
         let process = NodeProcess::new(parts, at(Duration::ZERO), &mut out);
@@ -340,7 +342,7 @@ fn work_of_an_earlier_term_is_dropped() {
     let duration = Duration::ZERO;
     let report = BatchReport {
         batch,
-        outcomes: vec![outcome(DeliveryResult::Done)],
+        outcomes: [outcome(DeliveryResult::Done)].into_iter().collect(),
         n_returned: 0,
         is_last,
         duration,

@@ -103,8 +103,12 @@ impl<R> NodeProcess<R> {
         let effects = Arc::new(effects);
         out.push(NodeOutput::Note(NodeNote::Applied(Arc::clone(&effects))));
         for effect in &*effects {
-            if let Effect::Accepted(accepted) = effect {
-                self.instances.screened_batches.committed(&accepted.records);
+            match effect {
+                Effect::Accepted(accepted) => {
+                    self.instances.screened_batches.committed(&accepted.records);
+                }
+                Effect::Erased(_) => self.delivery.sent_sections.forget_backlog(),
+                _ => {}
             }
             let Effect::BatchReply(result) = effect else { continue };
             if let Some(to) = self.connected_peers.with_producer(result.producer) {

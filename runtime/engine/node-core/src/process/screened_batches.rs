@@ -29,7 +29,7 @@ impl ScreenedBatches {
 
     /// Gives a committed batch its events. Older batches were refused, because the log keeps the order.
     pub(super) fn committed(&mut self, batch: &Records) {
-        let is_same = |it: &Records| (it.producer, it.sequence) == (batch.producer, batch.sequence);
+        let is_same = |it: &Records| it.has_header_of(batch);
         if let Some((idx, screened)) = self.batches.iter().enumerate().find(|(_, it)| is_same(it)) {
             batch.share_events_of(screened);
             self.drop_oldest(idx + 1);
@@ -73,7 +73,7 @@ mod tests {
             let delivered = first_event(&committed);
             assert_eq!(delivered.id(), id);
             assert_eq!(delivered.payload().as_ptr() == checked.payload().as_ptr(), is_shared);
-            assert_eq!(kept.n_bytes, 0);
+            assert_eq!(kept.n_bytes == 0, is_shared);
         }
     }
 }

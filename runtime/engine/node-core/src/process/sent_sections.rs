@@ -17,6 +17,8 @@ use tidings_types::limits::{
 };
 use tidings_types::offset::{Offset, TopicOffset};
 
+use crate::process::backlog_sections::{BacklogSections, StoredSection};
+
 /// The most bytes of sections in one selection.
 const CREDIT_BYTES_MAX: usize = 512 << 10;
 /// The time without a selection after which a member drops its sections.
@@ -58,6 +60,7 @@ impl Default for SelectionLimits {
 pub(super) struct SentSections {
     limits: SelectionLimits,
     members: BTreeMap<NodeId, MemberSections>,
+    backlog: BacklogSections,
 }
 
 /// The sections that one member holds.
@@ -97,8 +100,8 @@ impl Extent {
 }
 
 impl SentSections {
-    pub(super) const fn new(limits: SelectionLimits) -> Self {
-        Self { limits, members: BTreeMap::new() }
+    pub(super) fn new(limits: SelectionLimits) -> Self {
+        Self { limits, members: BTreeMap::new(), backlog: BacklogSections::default() }
     }
 
     /// Whether a batch of this size, in a group with this many members, should become a selection.
@@ -106,7 +109,25 @@ impl SentSections {
         n_events >= self.limits.batch_events_min && n_members <= self.limits.members_max
     }
 
-    /// Encodes a batch as a selection. `find` returns the block of an event, without erased events.
+    /// Keeps blocks that were read from disk for a group with this many members. They must have no erased events.
+    pub(super) fn keep_backlog(&mut self, now: Duration, blocks: &[Block], n_members: usize) {
+        for block in blocks {
+            if n_members <= self.limits.members_max && self.may_send(block) {
+                self.backlog.keep(now, block);
+            }
+        }
+    }
+
+    /// Forgets those blocks, because an erasure may have removed events from them.
+    pub(super) fn forget_backlog(&mut self) {
+        self.backlog = BacklogSections::default();
+    }
+
+    const fn may_send(&self, block: &Block) -> bool {
+        !block.is_gap() && (block.records.is_compressed() || self.limits.sends_uncompressed)
+    }
+
+    /// Encodes a batch as a selection. `find` returns the block of an event in the log's tail, without erased events.
     pub(super) fn select(
         &mut self,
         now: Duration,
@@ -118,10 +139,8 @@ impl SentSections {
         let ToMember::Deliver { group, batch, deliveries, redriven, new_topics } = message else {
             return Message::ToMember { session, message };
         };
-        let member = self.members.entry(to).or_insert_with(|| MemberSections::new(session));
-        if member.session != session {
-            *member = MemberSections::new(session);
-        }
+        let known = self.members.remove(&to).filter(|member| member.session == session);
+        let mut member = known.unwrap_or_else(|| MemberSections::new(session));
         member.used_at = now;
         let mut selection = Selection {
             group,
@@ -132,9 +151,11 @@ impl SentSections {
             redriven,
             new_topics,
         };
-        let may_send =
-            |block: &Block| block.records.is_compressed() || self.limits.sends_uncompressed;
-        member.select(deliveries, &mut selection, |event| find(event).filter(may_send));
+        member.select(deliveries, &mut selection, |event| match find(event) {
+            Some(block) => self.may_send(&block).then(|| StoredSection::of(&block)),
+            None => self.backlog.find(event).cloned(),
+        });
+        self.members.insert(to, member);
         Message::Selection { session, selection: Box::new(selection) }
     }
 
@@ -149,6 +170,7 @@ impl SentSections {
 
     /// The messages that release all sections of the members that no longer get selections.
     pub(super) fn release_unused(&mut self, now: Duration) -> Vec<(NodeId, Message)> {
+        self.backlog.drop_if_unused(now);
         let mut messages = Vec::new();
         self.members.retain(|&to, member| {
             let is_used = now < member.used_at + RELEASE_AFTER;
@@ -168,6 +190,7 @@ impl SentSections {
     /// Forgets all members, because a new term starts new sessions.
     pub(super) fn clear(&mut self) {
         self.members.clear();
+        self.forget_backlog();
     }
 }
 
@@ -188,7 +211,7 @@ impl MemberSections {
         &mut self,
         deliveries: Vec<Delivery>,
         selection: &mut Selection,
-        find: impl Fn(TopicOffset) -> Option<Block>,
+        find: impl Fn(TopicOffset) -> Option<StoredSection>,
     ) {
         let mut earned_bytes = 0;
         let mut last_extent: Option<Extent> = None;
@@ -205,8 +228,8 @@ impl MemberSections {
                 last_extent = self.extent_of(range.first);
             }
             if last_extent.is_none() && may_search && !self.is_released(range.first) {
-                if let Some(block) = find(range.first) {
-                    last_extent = self.send(&block, selection);
+                if let Some(section) = find(range.first) {
+                    last_extent = self.send(section, selection);
                 }
                 may_search = last_extent.is_some();
             }
@@ -238,16 +261,16 @@ impl MemberSections {
         self.released_until.get(&event.topic).is_some_and(|&end| event.offset < end)
     }
 
-    /// Adds the section of a block to a selection, if the member has enough credit.
-    fn send(&mut self, block: &Block, selection: &mut Selection) -> Option<Extent> {
-        self.credit_bytes = self.credit_bytes.checked_sub(block.records.stored_bytes())?;
-        let first = TopicOffset::new(block.offset_range.topic, block.offset_range.first);
-        let held = HeldSection { end: block.end(), n_bytes: block.records.n_bytes() };
+    /// Adds a section to a selection, if the member has enough credit.
+    fn send(&mut self, section: StoredSection, selection: &mut Selection) -> Option<Extent> {
+        let StoredSection { first, end, uncompressed_bytes, records } = section;
+        self.credit_bytes = self.credit_bytes.checked_sub(records.len())?;
+        let held = HeldSection { end, n_bytes: uncompressed_bytes };
         let earlier = self.held.insert(first, held);
         assert!(earlier.is_none(), "a member gets only the sections that it does not hold");
         self.order.push_back(first);
         self.held_bytes += held.n_bytes;
-        selection.sections.push(SentSection { first, records: block.records.without_producer() });
+        selection.sections.push(SentSection { first, records });
         Some(Extent { first, end: held.end })
     }
 

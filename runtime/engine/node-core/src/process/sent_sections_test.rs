@@ -163,6 +163,23 @@ fn single_events_of_many_sections_do_not_bring_all_of_these_sections() {
     assert!(pair.n_bytes <= paced_bytes + CREDIT_BYTES_MAX, "{}", pair.n_bytes);
 }
 
+#[test]
+fn a_backlog_travels_in_sections_until_an_erasure_or_a_pause() {
+    let n_sections_after = |change: fn(&mut Pair)| {
+        let mut pair = Pair::new(&[true; 2], 100);
+        let deliveries = pair.first_attempts(SECTION_EVENTS - 10..SECTION_EVENTS + 10);
+        // Both blocks have left the log's tail, and the first one is kept from its read.
+        let blocks = std::mem::take(&mut pair.blocks);
+        pair.sent.keep_backlog(pair.now, &blocks[..1], 1);
+        change(&mut pair);
+        pair.deliver(deliveries);
+        pair.held.n_sections()
+    };
+    assert_eq!(n_sections_after(|_| {}), 1);
+    assert_eq!(n_sections_after(|pair| pair.sent.forget_backlog()), 0);
+    assert_eq!(n_sections_after(|pair| pair.pass_time(RELEASE_AFTER)), 0);
+}
+
 /// With the id of another producer, an instance could have that producer's next batches dropped as repeats.
 #[test]
 fn a_member_does_not_learn_the_producer() {

@@ -41,6 +41,9 @@ impl<R> NodeProcess<R> {
     ) {
         let StepRequest { group, event, attempt, .. } = *call.request;
         let token = call.token;
+        if self.delivery.dispatcher.has_healthy_in_flight(group) {
+            self.dispatch(now, |dispatcher, now| dispatcher.track_all_events(now, group));
+        }
         let state = self.replica.state();
         let attempt_state = if state.steps().can_have_steps(group, event) {
             self.delivery.dispatcher.attempt_state(call.sender, &call.request)

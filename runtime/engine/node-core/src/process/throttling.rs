@@ -75,7 +75,7 @@ impl<R> NodeProcess<R> {
                 return Some(Message::CommandReply { id: *id, result });
             }
             Message::ToLeader { message: ToLeader::Report { group, report, .. }, .. } => {
-                count(n_emitted(report.outcomes.iter().map(|it| &it.result)), Some(*group));
+                count(report.outcomes.emitted().map(|it| n_published(&it)).sum(), Some(*group));
             }
             Message::ToLeader { message: ToLeader::Resume(resume), .. } => {
                 for batch in &resume.batches {
@@ -105,17 +105,17 @@ impl<R> NodeProcess<R> {
 }
 
 fn n_events(section: &Bytes) -> u32 {
-    let records = Records::parse(section.clone()).ok().filter(|records| !records.is_reply());
+    Records::parse(section.clone()).map_or(0, |records| n_published(&records))
+}
+
+fn n_published(records: &Records) -> u32 {
+    if records.is_reply() {
+        return 0;
+    }
     // An ask is no event, but its queued requests will be.
-    records.map_or(0, |it| Ask::parse(&it).map_or(it.n_events, |ask| ask.n_queued() as u32))
+    Ask::parse(records).map_or(records.n_events, |ask| ask.n_queued() as u32)
 }
 
 fn n_emitted<'a>(results: impl Iterator<Item = &'a DeliveryResult>) -> u32 {
-    let sections = results.flat_map(|result| match result {
-        DeliveryResult::DoneEmitting(sections) | DeliveryResult::Reacted(sections) => {
-            sections.as_slice()
-        }
-        _ => &[],
-    });
-    sections.map(n_events).sum()
+    results.flat_map(DeliveryResult::emitted).map(n_events).sum()
 }

@@ -59,7 +59,7 @@ impl StoreRead {
         let Self { group, id, query } = self;
         let mut entry_sizes = Vec::new();
         let rows = match query {
-            StoreQuery::Rows { keys, entries } => read_rows(store, group, &keys).and_then(|rows| {
+            StoreQuery::Rows { keys, entries } => read_rows(store, group, keys).and_then(|rows| {
                 entry_sizes = read_entry_sizes(store, group, &entries)?;
                 Ok(rows)
             }),
@@ -75,19 +75,19 @@ impl StoreRead {
 fn read_rows(
     store: &Store,
     group: GroupId,
-    keys: &[Bytes],
+    keys: Vec<Bytes>,
 ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
     let mut rows = Vec::with_capacity(keys.len());
     let mut n_bytes = 0;
     for piece in keys.chunks(PIECE_KEYS) {
         let found = store.get(Table::State(group), piece)?.value;
         n_bytes += found.iter().flatten().map(Bytes::len).sum::<usize>();
-        rows.extend(piece.iter().cloned().zip(found.into_iter().map(Option::unwrap_or_default)));
+        rows.extend(found.into_iter().map(Option::unwrap_or_default));
         if n_bytes >= ROW_READ_BYTES {
             break;
         }
     }
-    Ok(rows)
+    Ok(keys.into_iter().zip(rows).collect())
 }
 
 /// Reads the sizes of the first of these entries.

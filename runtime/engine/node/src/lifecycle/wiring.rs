@@ -15,7 +15,7 @@ use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_actors::time::skipping_clock::SkippingClock;
 use tidings_link::cluster::Carrier;
 use tidings_log::Disk;
-use tidings_node_core::{NodeParts, SelectionLimits};
+use tidings_node_core::{BatchLimits, NodeParts, SelectionLimits};
 use tidings_replica::Replica;
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::PoisonEvent;
@@ -125,6 +125,7 @@ pub(crate) async fn wire(
             payload_bytes,
             tracked_events,
             selections: SelectionLimits::default(),
+            batches: BatchLimits::default(),
         };
         let role = NodeRole::new(driver, node.clone(), core_parts, writer);
         role.read_names();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tidings_core::worker_batches::{DeliveryResult, Outcome};
+use tidings_core::worker_batches::Outcomes;
 use tidings_types::event::NewEvent;
 use tidings_types::key::key_hash;
 use tidings_types::layout::headers;
@@ -54,15 +54,16 @@ pub(crate) struct Cycle {
 }
 
 impl Cycles {
-    pub(crate) fn record(&mut self, outcomes: &[Outcome], now: Duration) {
-        for Outcome { result, .. } in outcomes {
-            if let DeliveryResult::DoneEmitting(sections) | DeliveryResult::Reacted(sections) =
-                result
-            {
-                for records in sections.iter().cloned().flat_map(Records::parse) {
-                    self.note_section(&records, now);
-                }
-            }
+    pub(crate) fn record(&mut self, outcomes: &Outcomes, now: Duration) {
+        let mut emitted = outcomes.emitted();
+        // The leader has decompressed the joined events anyway, and a sample would miss how they multiply.
+        if outcomes.successes().joined().is_some()
+            && let Some(joined) = emitted.next()
+        {
+            self.note_events(&joined, now);
+        }
+        for records in emitted {
+            self.note_section(&records, now);
         }
     }
 
@@ -73,6 +74,10 @@ impl Cycles {
             }
             self.decompress_at = now + DECOMPRESS_INTERVAL;
         }
+        self.note_events(records, now);
+    }
+
+    fn note_events(&mut self, records: &Records, now: Duration) {
         records.events().flatten().for_each(|event| self.note(&event.as_new(), now));
     }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tidings_core::worker_batches::{DeliveryResult, Outcome};
+use tidings_core::worker_batches::{Attempt, DeliveryResult, Outcomes};
 use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;
@@ -58,7 +58,7 @@ pub(crate) struct WaitingSummary {
 }
 
 impl WaitingEvents {
-    pub(crate) fn record(&mut self, outcomes: &[Outcome], now: Duration) {
+    pub(crate) fn record(&mut self, outcomes: &Outcomes, now: Duration) {
         self.unreadable.record(&UNREADABLE, outcomes, now);
         self.unavailable.record(&UNAVAILABLE, outcomes, now);
         self.state_full.record(&STATE_FULL, outcomes, now);
@@ -73,17 +73,19 @@ impl WaitingEvents {
 }
 
 impl LastAttempts {
-    fn record(&mut self, rule: &Rule, outcomes: &[Outcome], now: Duration) {
+    fn record(&mut self, rule: &Rule, outcomes: &Outcomes, now: Duration) {
         self.0.retain(|_, (until, _)| now < *until);
-        for Outcome { topic, offset, attempt, result, .. } in outcomes {
+        if self.0.is_empty() && outcomes.exceptions().len() == 0 {
+            return;
+        }
+        for Attempt { event, number, result, .. } in outcomes.attempts() {
             if matches!(result, DeliveryResult::NotStarted | DeliveryResult::Checkpoint) {
                 continue;
             }
-            let event = TopicOffset::new(*topic, *offset);
             self.0.remove(&event);
             if let DeliveryResult::Retry { class, message, .. } = result
                 && *class == rule.class
-                && *attempt >= rule.attempt_min
+                && number >= rule.attempt_min
                 && self.0.len() < EVENTS_MAX
             {
                 self.0.insert(event, (now + rule.silence_max, message.clone()));
@@ -101,6 +103,7 @@ impl LastAttempts {
 
 #[cfg(test)]
 mod tests {
+    use tidings_core::worker_batches::Outcome;
     use tidings_types::offset::GroupEpoch;
 
     use super::*;
@@ -125,11 +128,14 @@ mod tests {
         let n_events =
             |states: &WaitingEvents, at| states.unreadable.summary(at).map(|it| it.n_events);
         let unreadable = |offset, attempt| failure(offset, attempt, FailureClass::UnreadableState);
-        states.record(&[unreadable(0, 5), failure(1, 6, FailureClass::RetryIn)], now);
+        states.record(
+            &Outcomes::listed(vec![unreadable(0, 5), failure(1, 6, FailureClass::RetryIn)]),
+            now,
+        );
         assert_eq!(n_events(&states, now), None);
-        states.record(&(0..200).map(|offset| unreadable(offset, 6)).collect::<Vec<_>>(), now);
+        states.record(&(0..200).map(|offset| unreadable(offset, 6)).collect(), now);
         assert_eq!(n_events(&states, now), Some(100));
-        states.record(&[failure(0, 7, FailureClass::Error)], now);
+        states.record(&Outcomes::listed(vec![failure(0, 7, FailureClass::Error)]), now);
         assert_eq!(n_events(&states, now), Some(99));
         assert_eq!(n_events(&states, now + UNREADABLE.silence_max), None);
     }

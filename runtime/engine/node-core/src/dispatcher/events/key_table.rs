@@ -16,18 +16,19 @@
 //! Publishers choose the keys. Therefore the hasher of the table has a random seed, and no decision
 //! depends on the order of its entries.
 
-#![expect(clippy::disallowed_types, reason = "the map is never iterated")]
-
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::BuildHasher;
 use std::iter::successors;
 use std::ops::RangeFrom;
 
+use foldhash::fast::RandomState;
+use hashbrown::HashTable;
 use tidings_types::layout::records::Event;
 use tidings_types::offset::{GroupEpoch, TopicOffset};
 
-use crate::dispatcher::events::slots::Slots;
+use crate::dispatcher::events::slots::{SlotId, Slots};
 use crate::dispatcher::events::tracked_events::{
-    KeyId, Order, Stage, TrackedEvent, TrackedEvents, TrackedId,
+    KeyId, LockId, Order, Stage, TrackedEvent, TrackedEvents, TrackedId,
 };
 use crate::dispatcher::failures::breaker_names::BreakerId;
 use crate::dispatcher::failures::event_history::{EventHistory, FailedAt};
@@ -44,7 +45,7 @@ const NAME_BYTES_MAX: usize = 96;
 /// and all other events have higher orders.
 const FIRST_READ_ORDER: u64 = 1 << 48;
 
-/// A key with tracked events.
+/// A key with tracked events, or with a lock. This record leads to everything that the dispatcher has for the key.
 #[derive(Debug, Default)]
 pub(crate) struct Key {
     pub(crate) hash: u64,
@@ -83,6 +84,10 @@ pub(crate) struct Key {
     n_in_classes: PerClass<u32>,
     /// The class of a more urgent key that waits for the permit of this key.
     pub(crate) lifted_to: Option<PriorityClass>,
+    /// In a stateful group, its row if that is loaded.
+    pub(crate) row: Option<SlotId>,
+    /// Its [uncommitted changes](crate::dispatcher::keyed_state::key_commits). None of its events starts meanwhile.
+    pub(crate) lock: Option<LockId>,
 }
 
 impl Key {
@@ -125,6 +130,10 @@ impl Key {
         self.place
     }
 
+    pub(crate) const fn is_unused(&self) -> bool {
+        self.n_tracked == 0 && self.lock.is_none()
+    }
+
     pub(crate) fn is_blocked(&self) -> bool {
         self.place.is_some_and(|place| place.queue.is_blocked())
     }
@@ -136,7 +145,9 @@ pub(crate) struct KeyTable {
     pub(crate) events: TrackedEvents,
     queues: KeyQueues,
     keys: Slots<Key>,
-    ids: HashMap<u64, KeyId>,
+    /// Four bytes for each key, so that the table stays in the processor's cache.
+    ids: HashTable<KeyId>,
+    hasher: RandomState,
     large: BTreeSet<KeyId>,
     n_ordered: u64,
     /// The queued events of each class.
@@ -153,7 +164,17 @@ impl KeyTable {
     }
 
     pub(crate) fn find_key(&self, hash: u64) -> Option<KeyId> {
-        self.ids.get(&hash).copied()
+        self.ids.find(self.hasher.hash_one(hash), |&key| self.key(key).hash == hash).copied()
+    }
+
+    /// The key with this hash. A new key stays until [`remove`](Self::remove).
+    pub(crate) fn find_or_add(&mut self, hash: u64) -> KeyId {
+        let Self { ids, keys, hasher, .. } = self;
+        let hash_of = |key: &KeyId| keys.get(key.0 as usize).expect("each id has its key").hash;
+        let is_wanted = |key: &KeyId| hash_of(key) == hash;
+        let entry =
+            ids.entry(hasher.hash_one(hash), is_wanted, |key| hasher.hash_one(hash_of(key)));
+        *entry.or_insert_with(|| KeyId(keys.insert(Key { hash, ..Key::default() }) as u32)).get()
     }
 
     pub(crate) fn all_keys(&self) -> Vec<KeyId> {
@@ -188,13 +209,12 @@ impl KeyTable {
         hash: u64,
         history: Option<Box<EventHistory>>,
     ) -> TrackedId {
-        let new_key = || KeyId(self.keys.insert(Key { hash, ..Key::default() }) as u32);
-        let key = *self.ids.entry(hash).or_insert_with(new_key);
+        let key = self.find_or_add(hash);
         self.key_mut(key).n_tracked += 1;
         self.events.add(event, key, history)
     }
 
-    /// Forgets an event. Its key remains until [`remove_if_unused`](Self::remove_if_unused).
+    /// Forgets an event. Its key remains until [`remove`](Self::remove).
     pub(crate) fn untrack(&mut self, id: TrackedId) {
         self.set_stage(id, Stage::Done);
         let key = self.key_mut(self.events.get(id).key);
@@ -203,26 +223,22 @@ impl KeyTable {
         self.events.remove(id);
     }
 
-    /// Removes a key that has no events, and returns its hash. It must not be in a queue.
-    pub(crate) fn remove_if_unused(&mut self, key: KeyId) -> Option<u64> {
-        if self.key(key).n_tracked > 0 {
-            return None;
-        }
-        let removed = self.keys.remove(key.0 as usize);
-        self.ids.remove(&removed.hash);
+    /// Removes a key that [is unused](Key::is_unused). It must not be in a queue.
+    pub(crate) fn remove(&mut self, key: KeyId) {
+        let hash = self.hasher.hash_one(self.keys.remove(key.0 as usize).hash);
+        self.ids.find_entry(hash, |&other| other == key).expect("each key has its id").remove();
         self.large.remove(&key);
         if self.ids.is_empty() && self.ids.capacity() > ENTRIES_KEPT {
-            self.ids = HashMap::new();
+            self.ids = HashTable::new();
         }
-        Some(removed.hash)
     }
 
     /// Adds an event that was just read at the end of its key's queue, as a deferred event. An event
     /// that has already succeeded only gets its order.
     pub(crate) fn append(&mut self, id: TrackedId, event: &Event) {
-        let order = self.next_order(FIRST_READ_ORDER);
+        let order = self.next_read_order();
         let tracked = self.events.get_mut(id);
-        tracked.order = order;
+        tracked.order = Some(order);
         let key = tracked.key;
         if tracked.stage() == Stage::Done {
             return;
@@ -234,6 +250,13 @@ impl KeyTable {
             self.keep_name(key, event);
             self.large.insert(key);
         }
+    }
+
+    /// Adds an event that was read before all others of its key, with its payload.
+    pub(crate) fn prepend(&mut self, id: TrackedId, order: Order, event: &Event) {
+        self.events.get_mut(id).order = Some(order);
+        self.link_after(self.key(self.events.get(id).key).last_redriven, id);
+        self.cache(id, event);
     }
 
     /// Adds a redriven event ahead of all events of its key that are not redriven.
@@ -366,6 +389,11 @@ impl KeyTable {
     /// The highest order of the events that were read so far.
     pub(crate) const fn last_order(&self) -> u64 {
         FIRST_READ_ORDER + self.n_ordered
+    }
+
+    /// The order of the next event from the log.
+    pub(crate) const fn next_read_order(&mut self) -> Order {
+        self.next_order(FIRST_READ_ORDER).expect("it is above the first order")
     }
 
     const fn next_order(&mut self, first: u64) -> Option<Order> {

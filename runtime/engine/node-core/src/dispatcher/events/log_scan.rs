@@ -153,6 +153,11 @@ impl LogScan {
         behind.map(SubscriptionReader::read_after_ms)
     }
 
+    /// The size of the sections that are fetched and not scanned to their end.
+    pub(crate) const fn fetched_bytes(&self) -> usize {
+        self.fetched_bytes
+    }
+
     pub(crate) fn has_unread(&self) -> bool {
         !self.fetched.is_empty() || !self.behind.is_empty()
     }

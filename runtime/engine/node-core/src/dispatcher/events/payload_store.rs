@@ -4,13 +4,11 @@
 //! One allocation for each copy would cost as much as a short handler. Therefore small events are
 //! copied into chunks, which are freed when the last of their events is gone.
 
-use std::num::NonZeroU32;
-
 use bytes::BytesMut;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::READ_AHEAD_EVENTS;
 
-use crate::dispatcher::events::slots::Slots;
+use crate::dispatcher::events::slots::{SlotId, Slots};
 
 const CHUNK_BYTES: usize = 4 << 10;
 /// The size of the largest event that is copied into a chunk. A larger event gets an allocation of its own.
@@ -21,13 +19,7 @@ const CHUNKED_EVENTS_MAX: usize = 2 * READ_AHEAD_EVENTS;
 
 /// Identifies an event in the [`PayloadStore`] until it is removed.
 #[derive(Debug)]
-pub(crate) struct PayloadId(NonZeroU32);
-
-impl PayloadId {
-    const fn idx(&self) -> usize {
-        self.0.get() as usize - 1
-    }
-}
+pub(crate) struct PayloadId(SlotId);
 
 /// The payloads of one group.
 #[derive(Debug, Default)]
@@ -53,17 +45,16 @@ impl PayloadStore {
 
     /// Adds an event whose memory is kept anyway.
     pub(crate) fn insert(&mut self, event: Event) -> PayloadId {
-        let number = u32::try_from(self.events.insert(event) + 1).ok().and_then(NonZeroU32::new);
-        PayloadId(number.expect("a group's events are bounded"))
+        PayloadId(SlotId::of(self.events.insert(event)))
     }
 
     pub(crate) fn get(&self, id: &PayloadId) -> &Event {
-        self.events.get(id.idx()).expect("removing an event consumes its id")
+        self.events.get(id.0.idx()).expect("removing an event consumes its id")
     }
 
     #[expect(clippy::needless_pass_by_value, reason = "the id must not be used again")]
     pub(crate) fn remove(&mut self, id: PayloadId) {
-        self.events.remove(id.idx());
+        self.events.remove(id.0.idx());
     }
 }
 

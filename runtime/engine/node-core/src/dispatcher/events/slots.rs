@@ -4,9 +4,26 @@
 //! others in between. A slab reuses the index that was freed last, which soon scatters them, so each visit would wait for
 //! memory. Here the search for a free index goes round the table, and the processor can fetch the next values ahead.
 
+use std::num::NonZeroU32;
+
 use crate::dispatcher::fairness::budget::ENTRIES_KEPT;
 
 const WORD_BITS: usize = u64::BITS as usize;
+
+/// An index in four bytes, even as an [`Option`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SlotId(NonZeroU32);
+
+impl SlotId {
+    pub(crate) fn of(idx: usize) -> Self {
+        let number = u32::try_from(idx + 1).ok().and_then(NonZeroU32::new);
+        Self(number.expect("a group's events are bounded"))
+    }
+
+    pub(crate) const fn idx(self) -> usize {
+        self.0.get() as usize - 1
+    }
+}
 
 /// Values by their index. The table grows only when it is full.
 #[derive(Debug)]

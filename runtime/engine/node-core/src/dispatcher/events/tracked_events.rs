@@ -10,7 +10,8 @@
 //! An event without its payload is *deferred*: only its position is in memory, and the payload is
 //! read from the log again when the event can start.
 //!
-//! Invariant: the counts of events and bytes match the table, so limits are checked without a scan.
+//! Invariant: the counts of events and bytes match the table and the healthy batches together, so limits are checked
+//! without a scan.
 
 use std::mem;
 use std::num::{NonZeroU32, NonZeroU64};
@@ -21,7 +22,7 @@ use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
 
 use crate::dispatcher::events::payload_store::{PayloadId, PayloadStore};
-use crate::dispatcher::events::slots::Slots;
+use crate::dispatcher::events::slots::{SlotId, Slots};
 use crate::dispatcher::failures::event_history::EventHistory;
 use crate::dispatcher::fairness::priority_classes::PriorityClass;
 
@@ -43,6 +44,10 @@ impl TrackedId {
 /// Identifies a key in the [key table](crate::dispatcher::events::key_table) while it has tracked events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct KeyId(pub(crate) u32);
+
+/// Identifies a locked key in the [key commits](crate::dispatcher::keyed_state::key_commits).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LockId(pub(crate) SlotId);
 
 /// The index of an [in-flight batch](crate::dispatcher::members::in_flight) and a position in it, as one
 /// number to save memory.
@@ -192,6 +197,8 @@ pub(crate) struct TrackedEvents {
     /// Payloads of all other events.
     delivered: Payloads,
     n_deliveries: u32,
+    /// The events that are only counted here, because they are in healthy batches.
+    n_healthy: usize,
 }
 
 impl TrackedEvents {
@@ -299,7 +306,29 @@ impl TrackedEvents {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.events.len()
+        self.events.len() + self.n_healthy
+    }
+
+    /// Counts the events of a healthy batch.
+    pub(crate) fn add_healthy(&mut self, stage: Stage, Payloads { n_events, n_bytes }: Payloads) {
+        self.n_healthy += n_events;
+        *self.count_mut(stage) += n_events;
+        let payloads = self.payloads_mut(stage);
+        payloads.n_events += n_events;
+        payloads.n_bytes += n_bytes;
+    }
+
+    /// Undoes [`Self::add_healthy`].
+    pub(crate) fn remove_healthy(
+        &mut self,
+        stage: Stage,
+        Payloads { n_events, n_bytes }: Payloads,
+    ) {
+        self.n_healthy -= n_events;
+        *self.count_mut(stage) -= n_events;
+        let payloads = self.payloads_mut(stage);
+        payloads.n_events -= n_events;
+        payloads.n_bytes -= n_bytes;
     }
 
     pub(crate) fn count(&self, stage: Stage) -> usize {

@@ -34,13 +34,13 @@ struct TypeSuccesses {
 }
 
 impl Successes {
-    pub(crate) fn add(&mut self, topic: TopicId, kind: TypeHash, newest_order: u64) {
+    pub(crate) fn add(&mut self, topic: TopicId, kind: TypeHash, n_events: u64, newest_order: u64) {
         // Publishers choose the types that a catch-all handler sees.
         if self.0.len() > GROUP_TYPES_MAX {
             self.0.clear();
         }
         let successes = self.0.entry((topic, kind)).or_default();
-        successes.n_events += 1;
+        successes.n_events += n_events;
         successes.newest_order = newest_order;
     }
 

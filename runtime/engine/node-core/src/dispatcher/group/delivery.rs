@@ -1,9 +1,10 @@
 //! Delivery: chooses the member and the size of each batch, and sends it.
 
 use tidings_core::session::ToMember;
-use tidings_core::worker_batches::FailedKeys;
+use tidings_core::worker_batches::{BatchId, Delivery, FailedKeys};
 use tidings_types::limits::EVENT_CRASHES_MAX;
 
+use crate::dispatcher::events::healthy_batch::HealthyId;
 use crate::dispatcher::events::key_table::AttemptKind;
 use crate::dispatcher::events::tracked_events::TrackedId;
 use crate::dispatcher::failures::event_history::EventHistory;
@@ -16,10 +17,9 @@ use crate::dispatcher::turn::TurnContext;
 
 /// The choice of the events for a batch.
 #[derive(Clone, Copy, Debug)]
-struct NextBatch {
-    kind: AttemptKind,
-    class: PriorityClass,
-    size: BatchSize,
+enum NextBatch {
+    Tracked { kind: AttemptKind, class: PriorityClass, size: BatchSize },
+    Healthy(HealthyId),
 }
 
 impl GroupDispatcher {
@@ -39,12 +39,24 @@ impl GroupDispatcher {
             else {
                 break;
             };
-            let Some(NextBatch { kind, class, size }) = self.next_batch(member) else {
-                without_work.push(member);
-                continue;
+            let kind = match self.next_batch(member) {
+                Some(NextBatch::Tracked { kind, class, size }) => {
+                    let ids = self.scheduler.take_batch(member, kind, class, size);
+                    self.send_batch(member, kind, &ids, turn);
+                    kind
+                }
+                Some(NextBatch::Healthy(id)) => {
+                    let Some(deliveries) = self.healthy_deliveries(id, member, turn) else {
+                        continue;
+                    };
+                    self.send_healthy(member, id, deliveries, turn);
+                    AttemptKind::First
+                }
+                None => {
+                    without_work.push(member);
+                    continue;
+                }
             };
-            let ids = self.scheduler.take_batch(member, kind, class, size);
-            self.send_batch(member, kind, &ids, turn);
             self.members.chose(member);
             self.is_turn_of_first = kind == AttemptKind::Retry;
             has_delivered = true;
@@ -61,11 +73,16 @@ impl GroupDispatcher {
         let adaptive = BatchSize::Adaptive { n_events, n_with_last_key };
         let declaration = member.declaration.as_ref()?;
         let first = self.scheduler.classes_by_claim(AttemptKind::First).find_map(|class| {
-            let id = self.scheduler.peek(member_idx, AttemptKind::First, class)?;
-            let is_batched = self.scheduler.is_batched(id, declaration);
+            let tracked = self.scheduler.peek(member_idx, AttemptKind::First, class);
+            if class == PriorityClass::Normal
+                && let Some(id) = self.scheduler.next_healthy(member_idx, tracked)
+            {
+                return Some(NextBatch::Healthy(id));
+            }
+            let is_batched = self.scheduler.is_batched(tracked?, declaration);
             let size = if is_batched { BatchSize::Fixed(declaration.batching) } else { adaptive };
             let waits = self.scheduler.waits_to_fill(member_idx, class, size);
-            (!waits).then_some(NextBatch { kind: AttemptKind::First, class, size })
+            (!waits).then_some(NextBatch::Tracked { kind: AttemptKind::First, class, size })
         });
         let n_retries = self.scheduler.batches().running(member_idx).n_retries;
         let may_retry =
@@ -76,7 +93,7 @@ impl GroupDispatcher {
         let kind = AttemptKind::Retry;
         let mut classes = self.scheduler.classes_by_claim(kind);
         let class = classes.find(|&class| self.scheduler.peek(member_idx, kind, class).is_some());
-        class.map(|class| NextBatch { kind, class, size: adaptive }).or(first)
+        class.map(|class| NextBatch::Tracked { kind, class, size: adaptive }).or(first)
     }
 
     pub(crate) fn send_batch(
@@ -109,15 +126,53 @@ impl GroupDispatcher {
         let deliveries = scheduler.deliveries(ids, outcome_queue.epoch());
         let redrive = |(position, &id)| Some((position, scheduler.get(id).redrive()?));
         let redriven = (0..).zip(ids).filter_map(redrive).collect();
-        let session = turn.sessions.get(&members.get(member).node).expect("it can take events");
+        let sent = self.new_batch(member, kind, ids.iter().copied().map(Some).collect(), turn);
+        self.send_deliveries(member, sent.id, deliveries, redriven, turn);
+        self.scheduler.add_batch(sent);
+    }
+
+    fn send_healthy(
+        &mut self,
+        member: MemberIdx,
+        id: HealthyId,
+        deliveries: Vec<Delivery>,
+        turn: &mut TurnContext<'_>,
+    ) {
+        let sent = self.new_batch(member, AttemptKind::First, vec![None; deliveries.len()], turn);
+        self.send_deliveries(member, sent.id, deliveries, Vec::new(), turn);
+        self.scheduler.add_healthy_batch(id, sent);
+    }
+
+    fn new_batch(
+        &self,
+        member: MemberIdx,
+        kind: AttemptKind,
+        events: Vec<Option<TrackedId>>,
+        turn: &mut TurnContext<'_>,
+    ) -> SentBatch {
+        let session =
+            turn.sessions.get(&self.members.get(member).node).expect("it can take events");
+        SentBatch {
+            id: session.batch_id(turn.batch_ids.next()),
+            member,
+            kind,
+            had_turn: self.is_turn_of_first == (kind == AttemptKind::First),
+            events,
+            n_reported: 0,
+            failed_keys: FailedKeys::default(),
+        }
+    }
+
+    fn send_deliveries(
+        &mut self,
+        member: MemberIdx,
+        batch: BatchId,
+        deliveries: Vec<Delivery>,
+        redriven: Vec<(u32, u64)>,
+        turn: &mut TurnContext<'_>,
+    ) {
+        let Self { scheduler, members, .. } = self;
         let group = turn.group;
-        let batch = session.batch_id(turn.batch_ids.next());
-        let events = ids.iter().copied().map(Some).collect();
-        let n_reported = 0;
-        let failed_keys = FailedKeys::default();
-        let had_turn = self.is_turn_of_first == (kind == AttemptKind::First);
-        let sent = SentBatch { id: batch, member, kind, had_turn, events, n_reported, failed_keys };
-        scheduler.add_batch(sent);
         let runs = deliveries.chunk_by(|a, b| a.topic == b.topic).filter_map(<[_]>::first);
         let new_topics = runs
             .filter(|it| members.get_mut(member).named_topics.insert(it.topic))

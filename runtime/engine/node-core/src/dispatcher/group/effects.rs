@@ -54,6 +54,9 @@ impl GroupDispatcher {
 
     /// Applies an effect of the log on this group.
     pub(crate) fn apply_effect(&mut self, effect: &Effect, turn: &mut TurnContext<'_>) {
+        if !self.spares_healthy_batches(effect) {
+            self.take_all_apart(turn);
+        }
         match effect {
             Effect::MembersChanged { epoch, members, removals, .. } => {
                 self.change_members(*epoch, members, removals, turn);
@@ -81,7 +84,7 @@ impl GroupDispatcher {
                         .change_history(TopicOffset { topic, offset }, |it| it.failures = failures),
                 }
             }
-            &Effect::AskDeferred { key_hash, .. } => self.commits.defer(key_hash),
+            &Effect::AskDeferred { key_hash, .. } => self.commits.defer(key_hash, &self.scheduler),
             Effect::Claimed { claims, .. } => self.scheduler.begin_claims(claims),
             Effect::ClaimsEnded { claims, .. } => self.scheduler.end_claims(claims),
             &Effect::CrashCounted { topic, offset, n_crashes, failures, .. } => {
@@ -126,6 +129,17 @@ impl GroupDispatcher {
         }
     }
 
+    /// Whether an effect is an ack, or concerns only a tracked event. These are frequent.
+    fn spares_healthy_batches(&self, effect: &Effect) -> bool {
+        let is_tracked =
+            |topic, offset| self.scheduler.find(TopicOffset { topic, offset }).is_some();
+        match *effect {
+            Effect::Settled { topic, range, dead, .. } => !dead || is_tracked(topic, range.start),
+            Effect::Failed { topic, offset, .. } => is_tracked(topic, offset),
+            _ => false,
+        }
+    }
+
     /// Takes the reply that a proposal was applied. Its effects came before.
     pub(crate) fn proposal_applied(
         &mut self,
@@ -136,13 +150,15 @@ impl GroupDispatcher {
             PendingProposal::Outcomes(outcomes) => {
                 self.outcome_queue.proposal_applied(outcomes, &mut self.scheduler, turn);
             }
-            PendingProposal::Keys { epoch, keys } => self.commits.proposal_applied(
+            PendingProposal::Keys { epoch, keys, is_merged } => self.commits.proposal_applied(
                 epoch,
                 keys,
+                is_merged,
                 &mut self.scheduler,
                 &mut self.outcome_queue,
                 turn,
             ),
+            PendingProposal::Healthy(proposed) => self.healthy_proposal_ended(proposed, turn),
             PendingProposal::Gaps(_) => self.gaps.proposal_applied(),
             PendingProposal::Filtered(_) => self.scan.filtered.proposal_applied(),
             PendingProposal::Timers => self.timers.iter_mut().for_each(Timers::proposal_applied),
@@ -159,6 +175,7 @@ impl GroupDispatcher {
             PendingProposal::Keys { keys, .. } => {
                 self.commits.proposal_lost(&keys, &mut self.scheduler, now_ms)
             }
+            PendingProposal::Healthy(proposed) => self.healthy_proposal_ended(proposed, turn),
             PendingProposal::Gaps(acks) => self.gaps.proposal_lost(acks, now_ms),
             PendingProposal::Filtered(acks) => self.scan.filtered.proposal_lost(acks, now_ms),
             PendingProposal::Timers => {

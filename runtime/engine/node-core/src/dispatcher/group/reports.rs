@@ -5,7 +5,7 @@ use std::mem;
 use std::time::Duration;
 
 use tidings_core::session::BadMessage;
-use tidings_core::worker_batches::{BatchReport, DeliveryResult, Outcome};
+use tidings_core::worker_batches::{BatchReport, DeliveryResult, Outcome, Outcomes};
 use tidings_types::id::WorkerId;
 use tidings_types::layout::acks::{AckKind, FailureClass, NextAttempt};
 use tidings_types::layout::command::DeadReason;
@@ -32,9 +32,16 @@ impl GroupDispatcher {
         &mut self,
         member_idx: MemberIdx,
         worker: WorkerId,
-        mut report: BatchReport,
+        report: BatchReport,
         turn: &mut TurnContext<'_>,
     ) -> Result<(), BadMessage> {
+        let batch = MemberBatch { member: member_idx, batch: report.batch };
+        if self.report_healthy(batch, &report, turn) {
+            let speed = &mut self.members.get_mut(member_idx).speed;
+            speed.batch_ended(report.outcomes.len(), report.duration);
+            self.notify_outcomes(member_idx, worker, report.outcomes, turn);
+            return Ok(());
+        }
         let reported = self.scheduler.report(member_idx, &report)?;
         let Some(Reported { ended, returned, unused_turn }) = reported else { return Ok(()) };
         // A batch that never started keeps its turn. After a panic, the next batch meets a worker that has ended.
@@ -48,7 +55,8 @@ impl GroupDispatcher {
         } else if report.is_last {
             speed.batch_ended(ended.len(), report.duration);
         }
-        for (id, outcome) in ended.into_iter().zip(&mut report.outcomes) {
+        let mut outcomes = report.outcomes.into_vec();
+        for (id, outcome) in ended.into_iter().zip(&mut outcomes) {
             if let Some(id) = id {
                 // The later events of its key have seen a row that will never be committed.
                 if self.is_stateful() && self.scheduler.get(id).is_settled {
@@ -63,14 +71,13 @@ impl GroupDispatcher {
                     DeliveryResult::Retry { .. } => self.note_survived(id, turn),
                     _ => {}
                 }
-                let batch = MemberBatch { member: member_idx, batch: report.batch };
                 self.take_outcome(id, batch, outcome, turn);
             }
         }
         for id in returned {
             self.scheduler.requeue_unstarted(id);
         }
-        self.notify_outcomes(member_idx, worker, report.outcomes, turn);
+        self.notify_outcomes(member_idx, worker, Outcomes::listed(outcomes), turn);
         Ok(())
     }
 
@@ -79,7 +86,7 @@ impl GroupDispatcher {
         &self,
         member_idx: MemberIdx,
         worker: WorkerId,
-        outcomes: Vec<Outcome>,
+        outcomes: Outcomes,
         turn: &mut TurnContext<'_>,
     ) {
         if !outcomes.is_empty() {

@@ -1,7 +1,11 @@
 //! Work: the events of a group that are at its members, and why other events wait.
 
+use tidings_types::offset::TopicOffset;
+
+use crate::dispatcher::events::healthy_batch::HealthyBatch;
 use crate::dispatcher::group::GroupDispatcher;
-use crate::dispatcher::members::in_flight::OpenBatch;
+use crate::dispatcher::members::event_types::MemberIdx;
+use crate::dispatcher::members::in_flight::{MemberBatch, OpenBatch};
 use crate::dispatcher::turn::Sessions;
 use crate::work::{EventWait, InFlightEvent, UnsettledEvent, WaitCause};
 
@@ -15,8 +19,19 @@ impl GroupDispatcher {
             // resumed events.
             let has_worker =
                 declaration.is_none() || member.n_workers == 0 || n_ahead < member.n_workers;
+            let batch = MemberBatch { member: sent.member, batch: sent.id };
+            let healthy = self.scheduler.healthy_batches();
+            let healthy = healthy.filter(move |it| it.sent.is_some_and(|at| at.batch == batch));
+            let healthy = healthy.flat_map(HealthyBatch::addresses).enumerate();
+            let healthy = healthy.map(move |(idx, event)| InFlightEvent {
+                event,
+                member: member.node,
+                attempt: 1,
+                since_ms,
+                is_running: has_worker && idx == 0,
+            });
             let unreported = sent.events.iter().skip(sent.n_reported).enumerate();
-            unreported.filter_map(move |(idx, &id)| {
+            let tracked = unreported.filter_map(move |(idx, &id)| {
                 let id = id?;
                 let tracked = self.scheduler.get(id);
                 let is_next =
@@ -28,8 +43,18 @@ impl GroupDispatcher {
                     since_ms,
                     is_running: has_worker && is_next,
                 })
-            })
+            });
+            healthy.chain(tracked)
         })
+    }
+
+    /// The events that a member has got and not reported, each with the number of its crashes.
+    pub(crate) fn unreported(&self, member: MemberIdx) -> impl Iterator<Item = (TopicOffset, u32)> {
+        let healthy =
+            self.scheduler.healthy_in_flight().filter(move |(sent, _)| sent.batch.member == member);
+        let tracked = self.scheduler.batches().unreported(member).map(|id| self.scheduler.get(id));
+        let tracked = tracked.map(|event| (event.address(), event.n_crashes()));
+        healthy.map(|(_, event)| (event, 0)).chain(tracked)
     }
 
     /// Why an event waits, given that it does not run.

@@ -19,12 +19,13 @@
 //! A key is [locked](Scheduler::lock_key) while it has an outcome, an edit or the removal of a cancelled timer that is
 //! not committed.
 //!
+//! The runs in a section are [merged](super::merging) if that pays. If the log refuses them together, each is proposed
+//! again in a transaction of its own.
+//!
 //! A run that may replace entries is *measured* first: their sizes are read, so that the totals of the key stay exact.
 //! Its key is not due meanwhile. Nothing overtakes the first run of a key, so these sizes stay valid until it leaves.
 
-#![expect(clippy::disallowed_types, reason = "no decision depends on the order of the map")]
-
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::mem;
 use std::sync::Arc;
 
@@ -43,6 +44,7 @@ use tidings_types::layout::entry_change::replaced_entries;
 use tidings_types::layout::key_transactions::{
     KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite, SettledEvent,
 };
+use tidings_types::layout::merged_transaction::MergedTransaction;
 use tidings_types::layout::row::{MapTotals, Row, row_hash};
 use tidings_types::limits::{
     GROUP_ROWS_BYTES_MAX, KEY_BYTES_MAX, ROW_READ_ENTRIES_MAX, SECTION_BYTES_MAX,
@@ -51,7 +53,9 @@ use tidings_types::limits::{
 use tidings_types::offset::GroupEpoch;
 use tidings_types::ownership::Ownership;
 
-use crate::dispatcher::events::tracked_events::{Stage, TrackedId};
+use crate::dispatcher::events::slots::{SlotId, Slots};
+use crate::dispatcher::events::tracked_events::{KeyId, LockId, Stage, TrackedId};
+use crate::dispatcher::keyed_state::merging::merge_keys;
 use crate::dispatcher::keyed_state::state_capacity::StateCapacity;
 use crate::dispatcher::members::in_flight::MemberBatch;
 use crate::dispatcher::outcomes::outcome_queue::OutcomeQueue;
@@ -71,14 +75,16 @@ const TRANSACTIONS_BYTES_MAX: usize = SECTION_BYTES_MAX - KEY_TRANSACTIONS_HEADE
 /// The size up to which a section is filled. Only a single transaction makes a section larger. The log is one queue, so
 /// every publisher waits for the sections that a group has in flight.
 const SECTION_BYTES_TARGET: usize = 96 << 10;
+/// The size of those sections together.
+pub(crate) const PROPOSED_BYTES_TARGET: usize = SECTIONS_IN_FLIGHT_MAX * SECTION_BYTES_TARGET;
 
 /// The outcomes and the edits of one group that are not committed.
 #[derive(Debug, Default)]
 pub(crate) struct KeyCommits {
-    /// The locked keys, by their hashes.
-    keys: HashMap<u64, HeldKey>,
+    /// The locked keys.
+    keys: Slots<HeldKey>,
     /// The keys that need a verdict, oldest first.
-    due: VecDeque<u64>,
+    due: VecDeque<LockId>,
     /// The keys that wait for a read of their entries' sizes.
     unmeasured: VecDeque<Unmeasured>,
     /// The keys in the current read, in the order of their entries.
@@ -95,8 +101,9 @@ pub(crate) struct KeyCommits {
     pub(crate) ownership: Option<Arc<Ownership>>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct HeldKey {
+    key: KeyId,
     /// The results of its events, in the order of their reports.
     results: VecDeque<HeldResult>,
     /// The edits, which follow the results.
@@ -109,6 +116,8 @@ struct HeldKey {
     had_row: bool,
     /// Whether the log has refused its proposed run only for lack of capacity for an ask.
     is_deferred: bool,
+    /// Whether the log has refused its run in a merged transaction.
+    must_go_alone: bool,
 }
 
 /// The result of an event in [`Stage::Reported`].
@@ -130,7 +139,7 @@ struct HeldResult {
 /// A key whose first run lacks sizes.
 #[derive(Debug)]
 struct Unmeasured {
-    hash: u64,
+    lock: LockId,
     /// The maps of its committed row.
     maps: Vec<MapTotals>,
 }
@@ -138,7 +147,7 @@ struct Unmeasured {
 /// The part of one key in a read of sizes.
 #[derive(Debug)]
 struct Measuring {
-    hash: u64,
+    lock: LockId,
     n_entries: usize,
 }
 
@@ -176,7 +185,7 @@ impl KeyCommits {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.keys.is_empty()
+        self.keys.len() == 0
     }
 
     pub(crate) fn check_invariants(&self) {
@@ -192,7 +201,7 @@ impl KeyCommits {
                 <= self.keys.len(),
             "a locked key is due, is being measured, or is in one proposed section"
         );
-        assert!(self.n_bytes == 0 || !self.keys.is_empty(), "only locked keys take memory");
+        assert!(self.n_bytes == 0 || !self.is_empty(), "only locked keys take memory");
     }
 
     /// When proposals that have to wait can be made.
@@ -202,7 +211,7 @@ impl KeyCommits {
 
     /// The callers that wait for an edit.
     pub(crate) fn callers(&self) -> Vec<Token> {
-        let edits = self.keys.values().flat_map(|held| &held.edits);
+        let edits = self.keys.iter().flat_map(|(_, held)| &held.edits);
         let mut tokens: Vec<_> = edits.map(|&(token, _)| token).collect();
         tokens.sort_unstable();
         tokens
@@ -211,7 +220,8 @@ impl KeyCommits {
     /// Queues an edit.
     pub(crate) fn add_edit(&mut self, token: Token, edit: KeyEdit, scheduler: &mut Scheduler) {
         self.n_bytes += edit.n_bytes();
-        self.hold(key_hash(edit.key(), ""), scheduler).edits.push_back((token, edit));
+        let key = scheduler.find_or_add_key(key_hash(edit.key(), ""));
+        self.hold(key, scheduler).edits.push_back((token, edit));
     }
 
     /// Queues the removal of a timer whose event is cancelled.
@@ -220,24 +230,25 @@ impl KeyCommits {
         timer: &CancelledTimer,
         scheduler: &mut Scheduler,
     ) {
-        let timers = &mut self.hold(key_hash(&timer.key, ""), scheduler).cancelled_timers;
+        let key = scheduler.find_or_add_key(key_hash(&timer.key, ""));
+        let timers = &mut self.hold(key, scheduler).cancelled_timers;
         if !timers.contains(timer) {
             timers.push_back(timer.clone());
         }
     }
 
     /// Drops the cancelled timers of erased keys, whose removal would write these keys into the log again.
-    pub(crate) fn forget_cancelled_timers(&mut self, scope: &ErasureScope) {
+    pub(crate) fn forget_cancelled_timers(&mut self, scope: &ErasureScope, scheduler: &Scheduler) {
         for digest in &scope.keys {
-            if let Some(held) = self.keys.get_mut(&digest.hash) {
+            if let Some(held) = self.find_mut(digest.hash, scheduler) {
                 held.cancelled_timers.retain(|it| !scope.has_topic(it.topic));
             }
         }
     }
 
     /// Lets the failed events of a key come again at no cost, because they have seen the row of a cancelled event.
-    pub(crate) fn void_failures(&mut self, hash: u64) {
-        let results = self.keys.get_mut(&hash).into_iter().flat_map(|it| &mut it.results);
+    pub(crate) fn void_failures(&mut self, hash: u64, scheduler: &Scheduler) {
+        let results = self.find_mut(hash, scheduler).into_iter().flat_map(|it| &mut it.results);
         for held in results.filter(|it| !it.result.is_success()) {
             held.result = DeliveryResult::NotStarted;
         }
@@ -245,32 +256,41 @@ impl KeyCommits {
 
     /// Whether an edit has interrupted the running attempt of this event.
     pub(crate) fn has_interrupted(&self, id: TrackedId, scheduler: &Scheduler) -> bool {
-        let held = self.keys.get(&scheduler.key_hash(id));
+        let held = scheduler.lock_of(scheduler.get(id).key).map(|lock| self.get(lock));
         held.is_some_and(|held| held.interrupted.contains(&scheduler.get(id).type_hash))
     }
 
-    fn hold(&mut self, hash: u64, scheduler: &mut Scheduler) -> &mut HeldKey {
-        self.keys.entry(hash).or_insert_with(|| {
-            scheduler.lock_key(hash);
-            self.due.push_back(hash);
-            HeldKey::default()
-        })
+    fn hold(&mut self, key: KeyId, scheduler: &mut Scheduler) -> &mut HeldKey {
+        if let Some(lock) = scheduler.lock_of(key) {
+            return self.held(lock);
+        }
+        let lock = LockId(SlotId::of(self.keys.insert(HeldKey::new(key))));
+        scheduler.lock_key(key, lock);
+        self.due.push_back(lock);
+        self.held(lock)
     }
 
-    fn held(&mut self, hash: u64) -> &mut HeldKey {
-        self.keys.get_mut(&hash).expect("a key is held until it is unlocked")
+    fn find_mut(&mut self, hash: u64, scheduler: &Scheduler) -> Option<&mut HeldKey> {
+        Some(self.held(scheduler.lock_of(scheduler.find_key(hash)?)?))
     }
 
-    fn take_result(&mut self, hash: u64) -> HeldResult {
-        let held = self.held(hash).results.pop_front().expect("the verdict has counted it");
+    fn get(&self, lock: LockId) -> &HeldKey {
+        self.keys.get(lock.0.idx()).expect("a key is held until it is unlocked")
+    }
+
+    fn held(&mut self, lock: LockId) -> &mut HeldKey {
+        self.keys.get_mut(lock.0.idx()).expect("a key is held until it is unlocked")
+    }
+
+    fn take_result(&mut self, lock: LockId) -> HeldResult {
+        let held = self.held(lock).results.pop_front().expect("the verdict has counted it");
         self.n_bytes -= held.n_bytes;
         held
     }
 
     /// Checks that the log has not left the first edit of a key out.
-    fn check_edit(&self, hash: u64) -> Result<(), CommandFailure> {
-        let key =
-            self.keys.get(&hash).and_then(|held| held.edits.front()).map(|(_, edit)| edit.key());
+    fn check_edit(&self, lock: LockId) -> Result<(), CommandFailure> {
+        let key = self.get(lock).edits.front().map(|(_, edit)| edit.key());
         match self.ownership.as_ref().zip(key).filter(|(ownership, key)| ownership.is_moving(key)) {
             Some((ownership, key)) => ownership
                 .check_key(key)
@@ -279,16 +299,16 @@ impl KeyCommits {
         }
     }
 
-    fn take_edit(&mut self, hash: u64) -> Token {
-        let (token, edit) = self.held(hash).edits.pop_front().expect("the verdict has seen it");
+    fn take_edit(&mut self, lock: LockId) -> Token {
+        let (token, edit) = self.held(lock).edits.pop_front().expect("the verdict has seen it");
         self.n_bytes -= edit.n_bytes();
         token
     }
 
     /// Forgets the results whose events are settled. Returns whether there were any.
-    fn forget_settled(&mut self, hash: u64, scheduler: &Scheduler) -> bool {
+    fn forget_settled(&mut self, lock: LockId, scheduler: &Scheduler) -> bool {
         let mut n_bytes = 0;
-        let results = &mut self.held(hash).results;
+        let results = &mut self.held(lock).results;
         let n_before = results.len();
         results.retain(|held| {
             let is_open = scheduler.events().awaits_commit(held.id, held.delivery_id);
@@ -300,13 +320,37 @@ impl KeyCommits {
         has_forgotten
     }
 
-    fn unlock(&mut self, hash: u64, scheduler: &mut Scheduler) {
-        self.keys.remove(&hash);
-        scheduler.unlock_key(hash);
+    fn unlock(&mut self, lock: LockId, scheduler: &mut Scheduler) {
+        scheduler.unlock_key(self.keys.remove(lock.0.idx()).key);
+    }
+
+    /// Gives a key whose proposal has ended another verdict, with a row that is read again.
+    pub(crate) fn validate_again(&mut self, lock: LockId, scheduler: &mut Scheduler) {
+        scheduler.forget_row(self.get(lock).key);
+        self.due.push_back(lock);
+    }
+
+    /// Withholds the verdicts of the keys that were locked last, because they are in a proposal already. The caller must
+    /// [validate them again](Self::validate_again) after its reply.
+    pub(crate) fn take_last_locked(&mut self, n_keys: usize) -> Vec<LockId> {
+        self.due.split_off(self.due.len() - n_keys).into()
     }
 }
 
 impl HeldKey {
+    fn new(key: KeyId) -> Self {
+        Self {
+            key,
+            results: VecDeque::with_capacity(1),
+            edits: VecDeque::new(),
+            interrupted: Vec::new(),
+            cancelled_timers: VecDeque::new(),
+            had_row: false,
+            is_deferred: false,
+            must_go_alone: false,
+        }
+    }
+
     /// Notes the event types that its first edit interrupts. Returns whether that needs a new interruption.
     fn begin_interruption(&mut self) -> bool {
         let Some((_, edit)) = self.edits.front().filter(|_| self.interrupted.is_empty()) else {
@@ -324,11 +368,12 @@ impl HeldKey {
             .expect("the verdict has seen a run")
     }
 
-    fn verdict(&self, hash: u64, scheduler: &Scheduler) -> Verdict {
+    fn verdict(&self, scheduler: &Scheduler) -> Verdict {
+        let hash = scheduler.hash_of(self.key);
         let Some(first) = self.results.front() else {
             return match (self.edits.front(), self.cancelled_timers.front()) {
-                (Some((_, edit)), _) => edit_verdict(hash, edit, scheduler),
-                (None, Some(timer)) => timer_verdict(hash, timer, scheduler),
+                (Some((_, edit)), _) => edit_verdict(self.key, edit, scheduler),
+                (None, Some(timer)) => timer_verdict(self.key, timer, scheduler),
                 (None, None)
                     if !self.interrupted.is_empty() && scheduler.is_key_in_flight(hash) =>
                 {
@@ -373,7 +418,7 @@ impl HeldKey {
         if !is_change_of(change, hash) {
             return Verdict::Reject { n_events };
         }
-        let Some(row) = scheduler.row(hash, &change.key) else {
+        let Some(row) = scheduler.row(self.key, &change.key) else {
             return Verdict::NeedsRow(change.key.clone());
         };
         if row_hash(row) != change.seen {
@@ -443,9 +488,9 @@ fn transaction_of<'a>(
     (transaction.uncompressed_bytes() <= TRANSACTIONS_BYTES_MAX).then_some(transaction)
 }
 
-fn edit_verdict(hash: u64, edit: &KeyEdit, scheduler: &Scheduler) -> Verdict {
+fn edit_verdict(id: KeyId, edit: &KeyEdit, scheduler: &Scheduler) -> Verdict {
     let key = edit.key().clone();
-    let Some(old) = scheduler.row(hash, &key) else { return Verdict::NeedsRow(key) };
+    let Some(old) = scheduler.row(id, &key) else { return Verdict::NeedsRow(key) };
     let malformed = Verdict::EndEdit(Err(Refused::Malformed));
     let Ok(row) = Row::parse(old.clone()) else { return malformed };
     let write = match edit {
@@ -466,13 +511,13 @@ fn edit_verdict(hash: u64, edit: &KeyEdit, scheduler: &Scheduler) -> Verdict {
     Verdict::Propose(transaction, Proposed::Edit { had_row: !old.is_empty() })
 }
 
-fn timer_verdict(hash: u64, cancelled: &CancelledTimer, scheduler: &Scheduler) -> Verdict {
+fn timer_verdict(id: KeyId, cancelled: &CancelledTimer, scheduler: &Scheduler) -> Verdict {
     // A handler that has seen the row before this change would have to run again.
-    if scheduler.is_key_in_flight(hash) {
+    if scheduler.is_key_in_flight(scheduler.hash_of(id)) {
         return Verdict::Wait;
     }
     let key = cancelled.key.clone();
-    let Some(old) = scheduler.row(hash, &key) else { return Verdict::NeedsRow(key) };
+    let Some(old) = scheduler.row(id, &key) else { return Verdict::NeedsRow(key) };
     // The row is written even if it no longer has the timer, because that ends the removal in the replicated state.
     let write = Row::parse(old.clone()).and_then(|mut row| {
         row.timers.retain(|timer| !cancelled.timer.is_same_as(timer));
@@ -546,7 +591,7 @@ impl KeyCommits {
             n_bytes,
         };
         self.n_bytes += n_bytes;
-        self.hold(scheduler.key_hash(id), scheduler).results.push_back(held);
+        self.hold(scheduler.get(id).key, scheduler).results.push_back(held);
         scheduler.await_commit(id, Stage::Reported);
     }
 
@@ -562,24 +607,25 @@ impl KeyCommits {
         let mut waiting = Vec::new();
         while self.n_sections_in_flight < SECTIONS_IN_FLIGHT_MAX
             && turn.now_ms >= self.propose_after_ms
-            && let Some(hash) = self.due.pop_front()
+            && let Some(lock) = self.due.pop_front()
         {
-            self.forget_settled(hash, scheduler);
-            match self.held(hash).verdict(hash, scheduler) {
+            self.forget_settled(lock, scheduler);
+            let hash = scheduler.hash_of(self.get(lock).key);
+            match self.get(lock).verdict(scheduler) {
                 Verdict::Propose(_, Proposed::Run { n_events, growth_bytes })
                     if !self.capacity.allows(growth_bytes) =>
                 {
-                    self.wait_for_capacity(hash, n_events, growth_bytes, scheduler);
+                    self.wait_for_capacity(lock, n_events, growth_bytes, scheduler);
                 }
                 Verdict::Propose(transaction, proposed)
                     if section.has_capacity_for(&transaction) =>
                 {
                     self.capacity.proposed(proposed.growth_bytes());
-                    section.add(ProposedKey { hash, proposed }, transaction);
+                    section.add(ProposedKey { lock, proposed }, transaction);
                     // This precedes the commit, so that a failover cannot separate the two.
                     if matches!(proposed, Proposed::Edit { .. })
                         && scheduler.is_key_in_flight(hash)
-                        && self.held(hash).begin_interruption()
+                        && self.held(lock).begin_interruption()
                     {
                         rest.interrupted.push(hash);
                     }
@@ -587,43 +633,43 @@ impl KeyCommits {
                 }
                 Verdict::NeedsRow(key) => {
                     rest.unread.push((hash, key));
-                    waiting.push(hash);
+                    waiting.push(lock);
                     continue;
                 }
                 Verdict::NeedsSizes(maps) => {
-                    self.unmeasured.push_back(Unmeasured { hash, maps });
+                    self.unmeasured.push_back(Unmeasured { lock, maps });
                     continue;
                 }
                 Verdict::Wait => {
-                    waiting.push(hash);
+                    waiting.push(lock);
                     continue;
                 }
                 Verdict::Unlock => {
-                    self.unlock(hash, scheduler);
+                    self.unlock(lock, scheduler);
                     continue;
                 }
                 Verdict::Propose(..) => {
                     self.propose_section(mem::take(&mut section), outcome_queue.epoch(), turn);
                 }
                 Verdict::Failure => {
-                    let HeldResult { id, result, .. } = self.take_result(hash);
+                    let HeldResult { id, result, .. } = self.take_result(lock);
                     rest.failures.push((id, result));
                 }
                 Verdict::Redeliver { n_events } => {
-                    (0..n_events).for_each(|_| scheduler.requeue(self.take_result(hash).id));
+                    (0..n_events).for_each(|_| scheduler.requeue(self.take_result(lock).id));
                 }
                 Verdict::Reject { n_events } => {
-                    self.reject(hash, n_events, scheduler, outcome_queue);
+                    self.reject(lock, n_events, scheduler, outcome_queue);
                 }
-                Verdict::KeepTimer => drop(self.held(hash).cancelled_timers.pop_front()),
+                Verdict::KeepTimer => drop(self.held(lock).cancelled_timers.pop_front()),
                 Verdict::EndEdit(result) => {
                     let reply =
                         result.map(|()| CommandReply::Done).map_err(CommandFailure::Refused);
-                    turn.out.replies.push((self.take_edit(hash), reply));
+                    turn.out.replies.push((self.take_edit(lock), reply));
                 }
             }
             // The key needs another verdict.
-            self.due.push_front(hash);
+            self.due.push_front(lock);
         }
         self.due.extend(waiting);
         self.propose_section(section, outcome_queue.epoch(), turn);
@@ -634,16 +680,16 @@ impl KeyCommits {
     pub(crate) fn start_measuring(&mut self) -> Vec<Bytes> {
         let mut store_keys = Vec::new();
         while store_keys.len() < ROW_READ_ENTRIES_MAX
-            && let Some(Unmeasured { hash, maps }) = self.unmeasured.pop_front()
+            && let Some(Unmeasured { lock, maps }) = self.unmeasured.pop_front()
         {
             let n_before = store_keys.len();
-            let HeldResult { change, old_sizes, .. } = self.held(hash).end_of_run();
+            let HeldResult { change, old_sizes, .. } = self.held(lock).end_of_run();
             let change = change.as_deref().expect("a run ends with its change");
             let missing = replaced_entries(&maps, &change.entries).skip(old_sizes.len());
             for (map, name) in missing.take(ROW_READ_ENTRIES_MAX - n_before) {
                 store_keys.push(store_key(&change.key, map, name.as_bytes()));
             }
-            self.measuring.push(Measuring { hash, n_entries: store_keys.len() - n_before });
+            self.measuring.push(Measuring { lock, n_entries: store_keys.len() - n_before });
         }
         store_keys
     }
@@ -651,36 +697,36 @@ impl KeyCommits {
     /// Takes the sizes of the first entries of that read. The next verdict asks for the others again.
     pub(crate) fn end_measuring(&mut self, sizes: Vec<u32>) {
         let mut sizes = sizes.into_iter();
-        for Measuring { hash, n_entries } in mem::take(&mut self.measuring) {
-            self.held(hash).end_of_run().old_sizes.extend(sizes.by_ref().take(n_entries));
+        for Measuring { lock, n_entries } in mem::take(&mut self.measuring) {
+            self.held(lock).end_of_run().old_sizes.extend(sizes.by_ref().take(n_entries));
             // This reverses the keys, so the keys that a large run has crowded out of this read precede it in the next.
-            self.due.push_front(hash);
+            self.due.push_front(lock);
         }
     }
 
     /// Drops the first results of a key. Their events are delivered again when its row may grow.
     fn wait_for_capacity(
         &mut self,
-        hash: u64,
+        lock: LockId,
         n_events: usize,
         n_bytes: u64,
         scheduler: &mut Scheduler,
     ) {
-        let first = self.held(hash).results.front().expect("the verdict has counted it").id;
+        let first = self.held(lock).results.front().expect("the verdict has counted it").id;
         scheduler.wait_for_capacity(first, n_bytes);
-        (0..n_events).for_each(|_| scheduler.requeue(self.take_result(hash).id));
+        (0..n_events).for_each(|_| scheduler.requeue(self.take_result(lock).id));
     }
 
     /// Delivers the first events of a key again, each alone, which shows the event that is at fault.
     fn reject(
         &mut self,
-        hash: u64,
+        lock: LockId,
         n_events: usize,
         scheduler: &mut Scheduler,
         outcome_queue: &mut OutcomeQueue,
     ) {
         for _ in 0..n_events {
-            let HeldResult { id, change, .. } = self.take_result(hash);
+            let HeldResult { id, change, .. } = self.take_result(lock);
             if scheduler.get(id).must_run_alone() && change.is_some_and(|it| it.n_events == 1) {
                 let message = "the new state or the emitted events cannot be stored";
                 // Its member knows the policy, and chooses between a dead letter and a paused key.
@@ -699,18 +745,25 @@ impl KeyCommits {
         epoch: GroupEpoch,
         turn: &mut TurnContext<'_>,
     ) {
-        let OpenSection { transactions, keys, .. } = section;
-        if !keys.is_empty() {
-            let body = KeyTransactions { group: turn.group, epoch, transactions }.encode();
-            self.n_sections_in_flight += 1;
-            turn.propose(PendingProposal::Keys { epoch, keys }, body);
+        let OpenSection { transactions, keys, n_bytes } = section;
+        if keys.is_empty() {
+            return;
         }
+        let section = KeyTransactions { group: turn.group, epoch, transactions };
+        let may_merge = turn.may_merge
+            && n_bytes <= SECTION_BYTES_TARGET
+            && !keys.iter().any(|key| self.get(key.lock).must_go_alone);
+        let merged =
+            if may_merge { merge_keys(&section, turn.limits.merged_keys_min) } else { None };
+        let body = merged.as_ref().map_or_else(|| section.encode(), MergedTransaction::encode);
+        self.n_sections_in_flight += 1;
+        turn.propose(PendingProposal::Keys { epoch, keys, is_merged: merged.is_some() }, body);
     }
 
     /// Notes that the log had no capacity for an ask of this key. That is no fault of its events, so they are delivered
     /// again, and then wait as after any rejection of the leader.
-    pub(crate) fn defer(&mut self, hash: u64) {
-        if let Some(held) = self.keys.get_mut(&hash) {
+    pub(crate) fn defer(&mut self, hash: u64, scheduler: &Scheduler) {
+        if let Some(held) = self.find_mut(hash, scheduler) {
             held.is_deferred = true;
         }
     }
@@ -724,6 +777,7 @@ impl KeyCommits {
         &mut self,
         epoch: GroupEpoch,
         keys: Vec<ProposedKey>,
+        is_merged: bool,
         scheduler: &mut Scheduler,
         outcome_queue: &mut OutcomeQueue,
         turn: &mut TurnContext<'_>,
@@ -731,42 +785,44 @@ impl KeyCommits {
         self.n_sections_in_flight -= 1;
         self.n_lost = 0;
         let is_current = epoch == outcome_queue.epoch();
-        for ProposedKey { hash, proposed } in keys {
+        for ProposedKey { lock, proposed } in keys {
             self.capacity.ended(proposed.growth_bytes());
-            let has_settled = self.forget_settled(hash, scheduler);
-            let is_deferred = mem::take(&mut self.held(hash).is_deferred);
+            let has_settled = self.forget_settled(lock, scheduler);
+            let is_deferred = mem::take(&mut self.held(lock).is_deferred);
+            self.held(lock).must_go_alone = is_merged && !has_settled;
             match proposed {
+                // Any of the other keys may be the reason.
+                Proposed::Run { .. } if is_merged => {}
                 Proposed::Run { n_events, .. } if is_current && !has_settled => {
-                    let first = self.held(hash).results.front();
+                    let first = self.held(lock).results.front();
                     let is_checkpoint = first.is_some_and(|held| !held.result.is_success());
                     if is_deferred || is_checkpoint {
-                        (0..n_events).for_each(|_| scheduler.requeue(self.take_result(hash).id));
+                        (0..n_events).for_each(|_| scheduler.requeue(self.take_result(lock).id));
                     } else {
-                        self.reject(hash, n_events, scheduler, outcome_queue);
+                        self.reject(lock, n_events, scheduler, outcome_queue);
                     }
                 }
                 Proposed::Edit { had_row } if is_current => {
-                    let had_row = mem::take(&mut self.held(hash).had_row) || had_row;
+                    let had_row = mem::take(&mut self.held(lock).had_row) || had_row;
                     let reply =
-                        self.check_edit(hash).map(|()| CommandReply::StateEdited { had_row });
-                    turn.out.replies.push((self.take_edit(hash), reply));
+                        self.check_edit(lock).map(|()| CommandReply::StateEdited { had_row });
+                    turn.out.replies.push((self.take_edit(lock), reply));
                 }
-                Proposed::Edit { had_row } => self.held(hash).had_row |= had_row,
+                Proposed::Edit { had_row } => self.held(lock).had_row |= had_row,
                 Proposed::TimerRemoval if is_current => {
-                    self.held(hash).cancelled_timers.pop_front();
+                    self.held(lock).cancelled_timers.pop_front();
                 }
                 Proposed::Run { .. } | Proposed::TimerRemoval => {}
             }
-            let HeldKey { results, edits, cancelled_timers, interrupted, .. } = self.held(hash);
+            let HeldKey { results, edits, cancelled_timers, interrupted, .. } = self.held(lock);
             if results.is_empty()
                 && edits.is_empty()
                 && cancelled_timers.is_empty()
                 && interrupted.is_empty()
             {
-                self.unlock(hash, scheduler);
+                self.unlock(lock, scheduler);
             } else {
-                scheduler.forget_row(hash);
-                self.due.push_back(hash);
+                self.validate_again(lock, scheduler);
             }
         }
     }
@@ -781,10 +837,9 @@ impl KeyCommits {
         self.n_sections_in_flight -= 1;
         self.n_lost += 1;
         self.propose_after_ms = now_ms + LOST_PAUSE_MAX_MS.min(self.n_lost * LOST_PAUSE_MS);
-        for &ProposedKey { hash, proposed } in keys {
+        for &ProposedKey { lock, proposed } in keys {
             self.capacity.ended(proposed.growth_bytes());
-            scheduler.forget_row(hash);
-            self.due.push_back(hash);
+            self.validate_again(lock, scheduler);
         }
     }
 }

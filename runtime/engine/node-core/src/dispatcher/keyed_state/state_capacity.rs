@@ -31,6 +31,11 @@ impl StateCapacity {
         growth_bytes == 0 || self.n_left() > 0
     }
 
+    /// Whether many rows may grow by these bytes together.
+    pub(crate) fn allows_all(&self, growth_bytes: u64) -> bool {
+        growth_bytes <= self.n_left()
+    }
+
     pub(crate) const fn proposed(&mut self, growth_bytes: u64) {
         self.proposed_bytes += growth_bytes;
     }

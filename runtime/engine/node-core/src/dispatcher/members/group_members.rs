@@ -274,6 +274,34 @@ impl GroupMembers {
         self.declarations().map(|(member_idx, _)| self.get(member_idx).n_workers)
     }
 
+    /// The events that occupy all workers at once.
+    pub(crate) fn n_events_at_workers(&self, batches: &InFlightBatches) -> usize {
+        let mut n_events = 0;
+        for (member_idx, member) in self.iter().filter(|(_, it)| it.member_incarnation.is_some()) {
+            let Some(declaration) = &member.declaration else {
+                // A draining member has returned all but its running events.
+                n_events += batches.running(member_idx).n_batches;
+                continue;
+            };
+            let adaptive =
+                if self.needs_state { member.speed.run_size() } else { member.speed.batch_size() };
+            let fixed = if declaration.batched.is_empty() { 0 } else { declaration.batching.size };
+            n_events += member.n_workers * adaptive.max(fixed);
+        }
+        n_events
+    }
+
+    /// The size of a batch that suits every member that takes events. `None` if there is no such member, or one of them
+    /// has a handler for whole batches.
+    pub(crate) fn common_batch_size(&self, sessions: &Sessions) -> Option<usize> {
+        if self.declarations().any(|(_, declaration)| !declaration.batched.is_empty()) {
+            return None;
+        }
+        self.candidates(sessions)
+            .map(|candidate| self.get(candidate.member).speed.batch_size())
+            .min()
+    }
+
     /// Whether the group has members, but none of them takes events yet.
     pub(crate) fn awaits_workers(&self, sessions: &Sessions) -> bool {
         self.members.iter().any(|member| member.member_incarnation.is_some())

@@ -13,6 +13,7 @@ use tidings_core::worker_batches::{BatchId, BatchReport, FailedKeys};
 use crate::dispatcher::events::key_table::AttemptKind;
 use crate::dispatcher::events::tracked_events::{BatchPosition, TrackedEvents, TrackedId};
 use crate::dispatcher::fairness::priority_classes::PriorityClass;
+use crate::dispatcher::fairness::window::Window;
 use crate::dispatcher::members::event_types::MemberIdx;
 
 /// Identifies a batch in its group. The id of a batch is unique only at its member.
@@ -30,7 +31,7 @@ pub(crate) struct SentBatch {
     pub(crate) kind: AttemptKind,
     /// Whether its kind had the turn; `false` if the member could take no attempt of the other kind.
     pub(crate) had_turn: bool,
-    /// The events by position, with `None` for events that this leader does not track.
+    /// The events by position, with `None` for events that this leader does not track, or has in a healthy batch.
     pub(crate) events: Vec<Option<TrackedId>>,
     /// The number of events at the start of the batch that have an outcome.
     pub(crate) n_reported: usize,
@@ -108,6 +109,50 @@ impl InFlightBatches {
                 n_open += 1;
             }
         }
+        self.insert(sent, class, since_ms, n_open);
+    }
+
+    /// Adds a healthy batch, whose events have no ids, and returns its index.
+    pub(crate) fn add_healthy(&mut self, sent: SentBatch, since_ms: u64) -> usize {
+        let n_open = sent.events.len();
+        self.insert(sent, PriorityClass::Normal, since_ms, n_open)
+    }
+
+    /// Gives an event of a healthy batch that is being taken apart its position.
+    pub(crate) fn track(
+        &mut self,
+        position: BatchPosition,
+        id: TrackedId,
+        events: &mut TrackedEvents,
+    ) {
+        let ids = &mut self.get_mut(position.batch_idx()).sent.events;
+        *ids.get_mut(position.position()).expect("each event has its position") = Some(id);
+        events.get_mut(id).position = Some(position);
+    }
+
+    /// Notes that all events of a healthy batch have their outcomes.
+    pub(crate) fn report_healthy(&mut self, idx: usize) {
+        let sent = &mut self.get_mut(idx).sent;
+        sent.n_reported = sent.events.len();
+        self.end_reports(idx);
+    }
+
+    /// Closes all positions of a healthy batch.
+    pub(crate) fn close_healthy(&mut self, idx: usize) {
+        let batch = self.get_mut(idx);
+        batch.n_open = 0;
+        batch.unconfirmed = Positions::all(batch.sent.events.len());
+        self.mark_dirty(idx);
+    }
+
+    fn insert(
+        &mut self,
+        sent: SentBatch,
+        class: PriorityClass,
+        since_ms: u64,
+        n_open: usize,
+    ) -> usize {
+        let idx = self.batches.vacant_key();
         if sent.n_reported < sent.events.len() {
             self.reporting.insert(MemberBatch { member: sent.member, batch: sent.id }, idx);
             let running = self.running.entry(sent.member).or_default();
@@ -123,7 +168,7 @@ impl InFlightBatches {
             unconfirmed,
             is_dirty: false,
             class,
-        });
+        })
     }
 
     pub(crate) fn running(&self, member: MemberIdx) -> Running {
@@ -204,13 +249,13 @@ impl InFlightBatches {
     ) -> Result<Option<Reported>, BadMessage> {
         let batch = MemberBatch { member, batch: report.batch };
         let Some(&idx) = self.reporting.get(&batch) else { return Ok(None) };
-        let InFlightBatch { sent, unconfirmed, class, .. } = self.get_mut(idx);
+        let InFlightBatch { sent, unconfirmed, .. } = self.get_mut(idx);
         let first = sent.n_reported;
         let end = sent.n_reported + report.outcomes.len();
         let ended = sent.events.get(first..end).unwrap_or_default().to_vec();
-        let mut pairs = ended.iter().zip(&report.outcomes);
-        let is_next =
-            pairs.all(|(id, outcome)| id.is_none_or(|id| events.get(id).offset == outcome.offset));
+        let mut pairs = ended.iter().zip(report.outcomes.attempts());
+        let is_next = pairs
+            .all(|(id, attempt)| id.is_none_or(|id| events.get(id).offset == attempt.event.offset));
         let n_kept = sent.events.len().checked_sub(report.n_returned as usize);
         let n_kept = match n_kept {
             Some(n_kept) if is_next && end <= n_kept && report.is_last == (end == n_kept) => n_kept,
@@ -222,16 +267,21 @@ impl InFlightBatches {
         let untracked = (first..).zip(&ended).filter(|(_, id)| id.is_none());
         untracked.for_each(|(position, _)| unconfirmed.insert(position));
         if report.is_last {
-            let is_retry = sent.kind == AttemptKind::Retry;
-            let counted_as = (sent.kind, *class);
-            *self.n_in_classes.entry(counted_as).or_default() -= 1;
-            self.reporting.remove(&batch);
-            let running = self.running.entry(member).or_default();
-            running.n_batches -= 1;
-            running.n_retries -= usize::from(is_retry);
+            self.end_reports(idx);
         }
         self.mark_dirty(idx);
         Ok(Some(Reported { ended, returned, unused_turn }))
+    }
+
+    /// Frees the worker of a batch after its last report.
+    fn end_reports(&mut self, idx: usize) {
+        let InFlightBatch { sent: SentBatch { id: batch, member, kind, .. }, class, .. } =
+            *self.get_mut(idx);
+        *self.n_in_classes.entry((kind, class)).or_default() -= 1;
+        self.reporting.remove(&MemberBatch { member, batch });
+        let running = self.running.entry(member).or_default();
+        running.n_batches -= 1;
+        running.n_retries -= usize::from(kind == AttemptKind::Retry);
     }
 
     /// Removes all batches of a member without confirming them. Returns the events without an
@@ -285,7 +335,11 @@ impl InFlightBatches {
     }
 
     /// Takes the positions to confirm, by member. Removes batches that are finished.
-    pub(crate) fn take_confirmations(&mut self) -> BTreeMap<MemberIdx, Vec<(BatchId, Positions)>> {
+    pub(crate) fn take_confirmations(
+        &mut self,
+        window: &mut Window,
+        now_ms: u64,
+    ) -> BTreeMap<MemberIdx, Vec<(BatchId, Positions)>> {
         let mut confirmations: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for idx in self.dirty.drain(..) {
             // The list may still contain batches that were removed.
@@ -293,12 +347,16 @@ impl InFlightBatches {
                 continue;
             };
             batch.is_dirty = false;
-            let InFlightBatch { sent, n_open, unconfirmed, .. } = batch;
+            let InFlightBatch { sent, n_open, unconfirmed, since_ms, .. } = batch;
             if !unconfirmed.is_empty() {
                 let positions = (sent.id, mem::take(unconfirmed));
                 confirmations.entry(sent.member).or_default().push(positions);
             }
             if *n_open == 0 && sent.n_reported == sent.events.len() {
+                // A batch whose events have all returned has not been to the log.
+                if !sent.events.is_empty() {
+                    window.batch_ended(sent.events.len(), *since_ms, now_ms);
+                }
                 self.batches.remove(idx);
             }
         }

@@ -871,7 +871,9 @@ fn success_after_a_refused_event_of_its_key_does_not_count() {
             let duration = Duration::ZERO;
             let is_last = event.position == 1;
             let outcomes =
-                vec![Outcome { topic, offset, epoch, attempt, result, duration, change: None }];
+                [Outcome { topic, offset, epoch, attempt, result, duration, change: None }]
+                    .into_iter()
+                    .collect();
             let report =
                 BatchReport { batch: batch.batch, outcomes, n_returned: 0, is_last, duration };
             reports.push(ToLeader::Report { group, worker: batch.worker, report });
@@ -967,7 +969,8 @@ fn reports_on_other_events_are_refused() {
         duration: Duration::ZERO,
         change: None,
     };
-    let mut tell = |outcomes, is_last| {
+    let mut tell = |outcomes: Vec<Outcome>, is_last| {
+        let outcomes = outcomes.into_iter().collect();
         let worker = WorkerId::new(0);
         let duration = Duration::ZERO;
         let report =
@@ -1024,7 +1027,7 @@ fn random_messages_cause_no_panic() {
                 }];
                 let report = BatchReport {
                     batch,
-                    outcomes,
+                    outcomes: outcomes.into_iter().collect(),
                     n_returned: pick(4) as u32 / 3,
                     is_last: pick(2) == 0,
                     duration: Duration::ZERO,

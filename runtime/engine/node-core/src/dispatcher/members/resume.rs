@@ -24,7 +24,7 @@ use std::time::Duration;
 use tidings_core::session::{
     BadMessage, MemberService, Positions, ResumeBatch, ResumeEvent, ToMember,
 };
-use tidings_core::worker_batches::{BatchId, DeliveryResult, FailedKeys, Outcome};
+use tidings_core::worker_batches::{BatchId, DeliveryResult, FailedKeys, Outcome, Outcomes};
 use tidings_types::id::GroupId;
 use tidings_types::limits::{RESUME_BATCHES_MAX, RESUME_EVENTS_MAX};
 use tidings_types::offset::TopicOffset;
@@ -234,7 +234,7 @@ impl GroupDispatcher {
             self.take_outcome(id, MemberBatch { member, batch }, &mut outcome, turn);
             outcomes.push(outcome);
         }
-        self.notify_outcomes(member, resumed.worker, outcomes, turn);
+        self.notify_outcomes(member, resumed.worker, Outcomes::listed(outcomes), turn);
     }
 
     /// Compares an event of a resume with the leader's records. `earlier` are the events of its

@@ -23,6 +23,7 @@ use tidings_types::limits::{SECTION_BYTES_MAX, TRANSACTION_BYTES_MAX};
 use tidings_types::offset::GroupEpoch;
 use tidings_types::stack_trace::StackTrace;
 
+use crate::dispatcher::events::healthy_batch::HealthyEvent;
 use crate::dispatcher::events::tracked_events::{Stage, TrackedId};
 use crate::dispatcher::failures::held_trace::TraceBudget;
 use crate::dispatcher::outcomes::pending_proposals::{
@@ -114,6 +115,19 @@ impl OutcomeQueue {
         let tracked = scheduler.get(id);
         self.gather_until_ms = 0;
         self.pending_acks(tracked.topic).acked.add(tracked.offset, tracked.type_hash, kind);
+    }
+
+    /// Queues the acks of a healthy batch that emitted nothing.
+    pub(crate) fn ack_healthy(&mut self, events: &[HealthyEvent]) {
+        self.gather_until_ms = 0;
+        for of_topic in events.chunk_by(|a, b| a.at.topic == b.at.topic) {
+            let Some(first) = of_topic.first() else { continue };
+            let acked = &mut self.pending_acks(first.at.topic).acked;
+            acked.is_urgent = true;
+            for healthy in of_topic {
+                acked.add(healthy.at.offset, healthy.type_hash, healthy.settled().kind);
+            }
+        }
     }
 
     /// Queues the success of an event whose handler has emitted events. They are published in one transaction with the

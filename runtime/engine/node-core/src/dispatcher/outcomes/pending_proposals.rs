@@ -10,10 +10,14 @@ use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::OUTCOMES_DELAY_MAX;
 use tidings_types::offset::{GroupEpoch, Offset};
 
-use crate::dispatcher::events::tracked_events::TrackedId;
+use crate::dispatcher::events::healthy_batch::HealthyId;
+use crate::dispatcher::events::tracked_events::{LockId, TrackedId};
 
 /// Pause after a lost proposal.
 pub(crate) const LOST_PAUSE_MS: u64 = OUTCOMES_DELAY_MAX.as_millis() as u64;
+/// The number of acks from which they are worth a log entry of their own.
+const WAITING_ACKS_MAX: usize = 128;
+
 /// Marks the tokens of the dispatcher's proposals. The producer's tokens have the bit above it.
 const PROPOSAL_BIT: u64 = 1 << 62;
 
@@ -33,11 +37,14 @@ pub(crate) struct PendingProposals {
 #[derive(Debug)]
 pub(crate) enum PendingProposal {
     Outcomes(PendingOutcomes),
-    /// Key transactions, by the hashes of their keys.
+    /// Key transactions, or one transaction into which they were merged.
     Keys {
         epoch: GroupEpoch,
         keys: Vec<ProposedKey>,
+        is_merged: bool,
     },
+    /// The merged transaction of a healthy batch.
+    Healthy(ProposedBatch),
     /// Timers that fire.
     Timers,
     /// The acks of offsets without events.
@@ -53,6 +60,8 @@ pub(crate) struct AckedEvents {
     pub(crate) ignored: Vec<IgnoredEvent>,
     pub(crate) skipped: Vec<Offset>,
     pub(crate) handled_types: Vec<TypeHash>,
+    /// Whether later events of their keys may be waiting for the commit.
+    pub(crate) is_urgent: bool,
 }
 
 impl AckedEvents {
@@ -68,8 +77,14 @@ impl AckedEvents {
         }
     }
 
+    /// Whether the log may delay them for the sake of other proposals. Many acks would fill the window meanwhile.
+    pub(crate) const fn may_wait(&self) -> bool {
+        !self.is_urgent && self.offsets.len() < WAITING_ACKS_MAX
+    }
+
     /// Moves all events out of `other`.
     pub(crate) fn append(&mut self, other: &mut Self) {
+        self.is_urgent |= other.is_urgent;
         self.offsets.append(&mut other.offsets);
         self.ignored.append(&mut other.ignored);
         self.skipped.append(&mut other.skipped);
@@ -98,10 +113,20 @@ pub(crate) enum PendingOutcomes {
     DeadLetter(PendingDeadLetter),
 }
 
+/// A healthy batch with a proposed transaction.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ProposedBatch {
+    pub(crate) id: HealthyId,
+    /// The size of the transaction.
+    pub(crate) n_bytes: usize,
+    /// The bytes by which it makes rows larger.
+    pub(crate) growth_bytes: u64,
+}
+
 /// A key with a proposed transaction.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ProposedKey {
-    pub(crate) hash: u64,
+    pub(crate) lock: LockId,
     pub(crate) proposed: Proposed,
 }
 

@@ -98,6 +98,11 @@ impl Scheduler {
             count.n_events += queued.n_events;
             n_behind = n_behind.saturating_sub(queued.n_events);
         }
+        let n_healthy: usize = self.healthy.waiting().map(|batch| batch.events.len()).sum();
+        let count = counts.entry(self.reason(Queue::Ready(AttemptKind::First), false)).or_default();
+        count.n_keys += n_healthy;
+        count.n_events += n_healthy;
+        n_behind = n_behind.saturating_sub(n_healthy);
         if is_quota_full {
             let n_refused = self.events().count(Stage::DeadLettering);
             let count = counts.entry(WaitReason::DeadLetterQuota).or_default();

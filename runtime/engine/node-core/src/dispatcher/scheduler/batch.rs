@@ -66,9 +66,14 @@ impl Scheduler {
         self.limit != LocalLimit::default() || self.tenants.separator().is_some()
     }
 
+    /// See [`Window::set_least`](crate::dispatcher::fairness::window::Window::set_least).
+    pub(crate) fn set_least_window(&mut self, n_events_min: usize, n_at_workers: usize) {
+        self.window.set_least(n_events_min, n_at_workers);
+    }
+
     /// Whether the limits of the author and of memory allow another batch.
     pub(crate) fn may_start_batch(&self) -> bool {
-        self.events().n_delivered() < GROUP_IN_FLIGHT_EVENTS_MAX
+        self.events().n_delivered() < self.window.n_events()
             && !self.is_out_of_memory()
             && !self.is_at_limit()
             && !self.is_at_limit_with_claims()
@@ -85,7 +90,9 @@ impl Scheduler {
 
     fn is_any_ready(&self) -> bool {
         let queues = self.table.queues();
-        queues.has_ready(Queue::Ready(AttemptKind::First)..) || !queues.is_empty(Queue::Isolation)
+        queues.has_ready(Queue::Ready(AttemptKind::First)..)
+            || !queues.is_empty(Queue::Isolation)
+            || self.ready_healthy().is_some()
     }
 
     /// Whether the group has reached its concurrency or its rate. A worker runs one call at a time, so the concurrency
@@ -165,14 +172,27 @@ impl Scheduler {
             && let Some(key) = self.next_key(member, kind, class)
             && self.take_events(member, key, &mut batch)
         {}
-        self.count_delivered(batch.ids.len(), batch.n_bytes);
-        self.has_delivered = true;
-        self.class_turns.entry(kind).or_default().take(class);
+        self.note_batch_taken(kind, class, batch.ids.len(), batch.n_bytes);
+        if (kind, class) == (AttemptKind::First, PriorityClass::Normal) {
+            self.healthy.n_overtaking = 0;
+        }
         // Events for a handler of single events must not start the wait of a batch again.
         if matches!(size, BatchSize::Fixed(_)) {
             self.filling.classes.get_mut(class).since_ms = None;
         }
         batch.ids
+    }
+
+    pub(super) fn note_batch_taken(
+        &mut self,
+        kind: AttemptKind,
+        class: PriorityClass,
+        n_events: usize,
+        n_bytes: usize,
+    ) {
+        self.count_delivered(n_events, n_bytes);
+        self.has_delivered = true;
+        self.class_turns.entry(kind).or_default().take(class);
     }
 
     /// Takes an event that waits for its isolation as a batch of its own, and marks it as in flight.

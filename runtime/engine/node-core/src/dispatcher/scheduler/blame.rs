@@ -3,6 +3,7 @@
 use tidings_types::timer::is_timer_type;
 
 use super::Scheduler;
+use crate::dispatcher::events::healthy_batch::HealthyEvent;
 use crate::dispatcher::events::key_table::{Purpose, Route};
 use crate::dispatcher::events::tracked_events::{Stage, TrackedEvent, TrackedId};
 use crate::dispatcher::failures::breaker::BreakerChange;
@@ -27,7 +28,7 @@ impl Scheduler {
     /// Notes that a handler has succeeded, which closes the circuit breaker of the event and clears its member.
     pub(crate) fn note_success(&mut self, id: TrackedId, wall_ms: u64) {
         let &TrackedEvent { topic, type_hash, .. } = self.get(id);
-        self.successes.add(topic, type_hash, self.table.last_order());
+        self.successes.add(topic, type_hash, 1, self.table.last_order());
         if self.breakers.is_empty() {
             return;
         }
@@ -44,6 +45,24 @@ impl Scheduler {
                 self.health.succeeded_after(handlers, other, failure, wall_ms);
             }
             self.set_breaker(id, breaker);
+        }
+    }
+
+    /// The same for a healthy batch, none of whose events has failed before.
+    pub(super) fn note_successes(&mut self, member: MemberIdx, events: &[HealthyEvent]) {
+        let is_alike = |a: &HealthyEvent, b: &HealthyEvent| {
+            (a.at.topic, a.type_hash, a.is_ignored) == (b.at.topic, b.type_hash, b.is_ignored)
+        };
+        for alike in events.chunk_by(is_alike) {
+            let Some(first) = alike.first().filter(|first| !first.is_ignored) else { continue };
+            let topic = first.at.topic;
+            self.successes.add(topic, first.type_hash, alike.len() as u64, self.table.last_order());
+            if !self.breakers.is_empty()
+                && let Some(breaker) = self.breaker_names.of_success(topic, &first.event)
+            {
+                self.breakers.succeeded(breaker);
+                self.health.succeeded(Handlers { breaker, member });
+            }
         }
     }
 

@@ -110,7 +110,7 @@ impl Scheduler {
     /// for which the cache has capacity. It `seeks_due` while a timer or a tick is not read.
     pub(crate) fn wants_event(&self, may_deliver: bool, is_filling: bool, seeks_due: bool) -> bool {
         let n_unblocked = self.events().count(Stage::Waiting).saturating_sub(self.n_blocked());
-        let reads_ahead = n_unblocked < READ_AHEAD_EVENTS
+        let reads_ahead = n_unblocked < self.window.n_read_ahead()
             && self.events().cached().n_bytes < self.turn.budget.cache_bytes() / 2;
         if self.is_full() {
             return false;
@@ -255,6 +255,7 @@ impl Scheduler {
         let queues = self.table.queues();
         let has_memory = self.events().cached().n_bytes < 2 * self.turn.budget.cache_bytes();
         queues.is_empty(Queue::Ready(kind))
+            && (kind == AttemptKind::Retry || self.healthy.waiting().next().is_none())
             && queues.routes(kind).all(|(route, _)| route.restriction.is_some())
             && queues.is_empty(Queue::Row(None))
             && (has_memory || !queues.has_ready(Queue::ReadyAt(0)..))

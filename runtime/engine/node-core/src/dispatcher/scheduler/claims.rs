@@ -281,10 +281,7 @@ impl Scheduler {
             && key.n_in_flight() == 0
             && !key.has_uncommitted()
             && tracked.stage() == Stage::Waiting;
-        let has_row = self
-            .rows
-            .as_ref()
-            .is_none_or(|rows| !rows.is_locked(key.hash) && self.row_of(id).is_some());
+        let has_row = self.rows.is_none() || (key.lock.is_none() && self.row_of(id).is_some());
         is_next && has_row && self.payload(id).is_some() && !self.held_keys.contains(key.hash)
     }
 

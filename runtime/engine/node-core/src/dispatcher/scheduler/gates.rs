@@ -78,8 +78,8 @@ impl Scheduler {
             && let Some(Place { queue, .. }) = place
         {
             self.evict_if_crowded(key);
-            if let Some(rows) = &mut self.rows {
-                rows.release(self.table.key(key).hash);
+            if self.table.key(key).lock.is_none() {
+                self.forget_row(key);
             }
             match (queue, self.table.key(key).first()) {
                 (Queue::Tenant(tenant), _) => self.tenants.wake(tenant),
@@ -98,7 +98,9 @@ impl Scheduler {
             return None;
         }
         let hash = self.table.key(key).hash;
-        if self.held_keys.contains(hash) || self.rows.as_ref().is_some_and(|it| it.is_locked(hash))
+        if self.table.key(key).lock.is_some()
+            || self.held_keys.contains(hash)
+            || self.healthy.is_busy(hash)
         {
             return None;
         }

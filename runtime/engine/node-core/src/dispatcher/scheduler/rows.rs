@@ -6,19 +6,21 @@
 //!
 //! There is no cache to keep valid: a row is read again after each commit, usually from the write buffer of
 //! the store. No read overlaps a change of its row: there is one read at a time, a change is proposed only for
-//! a loaded row, and its key stays [locked](Scheduler::lock_key) until the change is applied.
+//! a loaded row, and its key stays [locked](Scheduler::lock_key) or in its healthy batch until the change is applied.
 
-#![expect(clippy::disallowed_types, reason = "the maps are never iterated")]
+#![expect(clippy::disallowed_types, reason = "the map is never iterated")]
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::mem;
 
 use bytes::Bytes;
 use tidings_types::limits::{GROUP_IN_FLIGHT_EVENTS_MAX, GROUP_ROWS_BYTES_MAX, ROW_READ_KEYS_MAX};
 
 use super::Scheduler;
+use crate::dispatcher::events::healthy_batch::HealthyId;
 use crate::dispatcher::events::key_table::{AttemptKind, Queue};
-use crate::dispatcher::events::tracked_events::{KeyId, TrackedId};
+use crate::dispatcher::events::slots::{SlotId, Slots};
+use crate::dispatcher::events::tracked_events::{KeyId, LockId, TrackedId};
 use crate::dispatcher::keyed_state::store_reader::StoreReader;
 use crate::dispatcher::turn::TurnContext;
 use crate::task::{StoreQuery, StoreResult};
@@ -26,18 +28,19 @@ use crate::task::{StoreQuery, StoreResult};
 /// The keys that a class without ready keys gets in one read, ahead of the other classes.
 const CLASS_ROWS: usize = 16;
 
-/// The rows of one group that are in memory, by the hashes of their keys.
+/// The rows of one group that are in memory.
 #[derive(Debug, Default)]
 pub(super) struct Rows {
     /// Each row with its key. Keys with the same hash take turns.
-    loaded: HashMap<u64, LoadedRow>,
+    loaded: Slots<LoadedRow>,
     n_bytes: usize,
-    locked: HashSet<u64>,
     /// The keys whose rows could not grow.
     growths: HashMap<u64, Growth>,
     reader: StoreReader,
-    /// The keys of the current read.
+    /// The hashes of the tracked keys in the current read.
     reading: Vec<u64>,
+    /// The healthy batches whose keys follow those, each with the number of its keys.
+    reading_batches: Vec<(HealthyId, usize)>,
 }
 
 /// A row in memory, with its key.
@@ -56,33 +59,8 @@ struct Growth {
 }
 
 impl Rows {
-    pub(super) fn is_locked(&self, hash: u64) -> bool {
-        self.locked.contains(&hash)
-    }
-
     pub(super) fn needs_capacity(&self, hash: u64, order: u64) -> bool {
         self.growths.get(&hash).is_some_and(|growth| growth.order == order)
-    }
-
-    pub(super) fn get(&self, hash: u64, key: &[u8]) -> Option<&Bytes> {
-        self.loaded.get(&hash).filter(|loaded| loaded.key == key).map(|loaded| &loaded.row)
-    }
-
-    /// Frees the memory of a key that does not need its row now.
-    pub(super) fn release(&mut self, hash: u64) {
-        if !self.is_locked(hash) {
-            self.remove(hash);
-        }
-    }
-
-    fn insert(&mut self, hash: u64, key: Bytes, row: Bytes) {
-        self.remove(hash);
-        self.n_bytes += key.len() + row.len();
-        self.loaded.insert(hash, LoadedRow { key, row });
-    }
-
-    fn remove(&mut self, hash: u64) {
-        self.n_bytes -= self.loaded.remove(&hash).map_or(0, |it| it.key.len() + it.row.len());
     }
 }
 
@@ -92,21 +70,49 @@ impl Scheduler {
         self.rows.get_or_insert_default();
     }
 
-    /// The committed row of a key, if it is loaded.
-    pub(crate) fn row(&self, hash: u64, key: &[u8]) -> Option<&Bytes> {
-        self.rows.as_ref()?.get(hash, key)
+    /// The committed row of a key with these bytes, if it is loaded.
+    pub(crate) fn row(&self, key: KeyId, key_bytes: &[u8]) -> Option<&Bytes> {
+        let loaded = self.rows.as_ref()?.loaded.get(self.table.key(key).row?.idx())?;
+        (loaded.key == key_bytes).then_some(&loaded.row)
     }
 
     /// The committed row of an event's key. `None` if the group is not stateful, or the row or the payload is
     /// not in memory.
     pub(crate) fn row_of(&self, id: TrackedId) -> Option<&Bytes> {
-        self.rows.as_ref()?.get(self.key_hash(id), self.payload(id)?.key())
+        self.rows.as_ref()?;
+        self.row(self.get(id).key, self.payload(id)?.key())
+    }
+
+    pub(super) fn insert_row(&mut self, key: KeyId, key_bytes: Bytes, row: Bytes) {
+        self.forget_row(key);
+        let Some(rows) = &mut self.rows else { return };
+        rows.n_bytes += key_bytes.len() + row.len();
+        let idx = rows.loaded.insert(LoadedRow { key: key_bytes, row });
+        self.table.key_mut(key).row = Some(SlotId::of(idx));
+    }
+
+    /// The key with this hash, if it has tracked events or a lock.
+    pub(crate) fn find_key(&self, hash: u64) -> Option<KeyId> {
+        self.table.find_key(hash)
+    }
+
+    /// The key with this hash. The caller must [lock](Self::lock_key) it.
+    pub(crate) fn find_or_add_key(&mut self, hash: u64) -> KeyId {
+        self.table.find_or_add(hash)
+    }
+
+    pub(crate) fn hash_of(&self, key: KeyId) -> u64 {
+        self.table.key(key).hash
+    }
+
+    pub(crate) fn lock_of(&self, key: KeyId) -> Option<LockId> {
+        self.table.key(key).lock
     }
 
     /// Locks a key, so that none of its events starts while its row is about to change.
-    pub(crate) fn lock_key(&mut self, hash: u64) {
-        self.rows.iter_mut().for_each(|rows| _ = rows.locked.insert(hash));
-        self.place_hash(hash);
+    pub(crate) fn lock_key(&mut self, key: KeyId, lock: LockId) {
+        self.table.key_mut(key).lock = Some(lock);
+        self.place(key);
     }
 
     /// Holds back the first event of a locked key until the state of the group has capacity for these bytes.
@@ -136,15 +142,19 @@ impl Scheduler {
         }
     }
 
-    /// Forgets the row of a locked key, which may have changed.
-    pub(crate) fn forget_row(&mut self, hash: u64) {
-        self.rows.iter_mut().for_each(|rows| rows.remove(hash));
+    /// Forgets the row of a key, which may have changed or is not needed now.
+    pub(crate) fn forget_row(&mut self, key: KeyId) {
+        if let Some((rows, slot)) = self.rows.as_mut().zip(self.table.key_mut(key).row.take()) {
+            let LoadedRow { key, row } = rows.loaded.remove(slot.idx());
+            rows.n_bytes -= key.len() + row.len();
+        }
     }
 
-    pub(crate) fn unlock_key(&mut self, hash: u64) {
-        self.forget_row(hash);
-        self.rows.iter_mut().for_each(|rows| _ = rows.locked.remove(&hash));
-        self.place_hash(hash);
+    pub(crate) fn unlock_key(&mut self, key: KeyId) {
+        self.forget_row(key);
+        self.table.key_mut(key).lock = None;
+        self.place(key);
+        self.remove_key_if_unused(key);
     }
 
     /// Whether a read of rows can start now.
@@ -152,8 +162,8 @@ impl Scheduler {
         self.rows.as_ref().is_some_and(|rows| rows.reader.is_free(turn))
     }
 
-    /// Reads the rows of these locked keys and of the oldest keys that wait for their row, and the sizes of the entries
-    /// with these store keys.
+    /// Reads the rows of these locked keys, of the oldest keys that wait for their row and of healthy batches, and the
+    /// sizes of the entries with these store keys.
     ///
     /// # Panics
     /// Unless a read [can start](Scheduler::can_read_rows).
@@ -181,11 +191,13 @@ impl Scheduler {
             let key = self.table.key(key);
             Some((key.hash, Bytes::copy_from_slice(self.payload(key.first()?)?.key())))
         }));
-        let (hashes, keys): (Vec<_>, Vec<_>) = wanted.take(ROW_READ_KEYS_MAX).unzip();
+        let (hashes, mut keys): (Vec<_>, Vec<_>) = wanted.take(ROW_READ_KEYS_MAX).unzip();
+        let batches = self.request_healthy_rows(&mut keys, ROW_READ_KEYS_MAX);
         if let Some(rows) = &mut self.rows
             && (!keys.is_empty() || !entries.is_empty())
         {
             rows.reading = hashes;
+            rows.reading_batches = batches;
             rows.reader.read(StoreQuery::Rows { keys, entries }, turn);
         }
     }
@@ -210,14 +222,19 @@ impl Scheduler {
     ) -> Option<Vec<u32>> {
         let entry_sizes = mem::take(&mut result.entry_sizes);
         let rows = self.rows.as_mut()?;
-        let found = rows.reader.end_read(result, turn)?;
-        for (hash, (key, row)) in mem::take(&mut rows.reading).into_iter().zip(found) {
-            if let Some(rows) = &mut self.rows
-                && (rows.is_locked(hash) || self.table.find_key(hash).is_some())
+        let mut found = rows.reader.end_read(result, turn)?.into_iter();
+        let batches = mem::take(&mut rows.reading_batches);
+        for (hash, (key_bytes, row)) in mem::take(&mut rows.reading).into_iter().zip(&mut found) {
+            // The key may have ended meanwhile, and begun again behind a healthy batch that will change this row.
+            if let Some(key) = self.table.find_key(hash)
+                && !self.healthy.is_busy(hash)
             {
-                rows.insert(hash, key, row);
-                self.place_hash(hash);
+                self.insert_row(key, key_bytes, row);
+                self.place(key);
             }
+        }
+        for (id, n_keys) in batches {
+            self.set_healthy_rows(id, found.by_ref().take(n_keys).map(|(_, row)| row).collect());
         }
         Some(entry_sizes)
     }

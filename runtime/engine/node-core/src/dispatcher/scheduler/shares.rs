@@ -56,7 +56,7 @@ impl Scheduler {
         }
     }
 
-    fn class_of(&self, topic: TopicId, event: &Event) -> PriorityClass {
+    pub(super) fn class_of(&self, topic: TopicId, event: &Event) -> PriorityClass {
         let declared = if self.priorities.are_declared() {
             self.priorities.of(self.types.shown(topic), event.kind())
         } else {

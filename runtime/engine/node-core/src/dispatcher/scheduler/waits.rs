@@ -66,7 +66,10 @@ impl Scheduler {
         let keys =
             self.all_queues().flat_map(|(_, queued)| queued.keys.iter().take(QUEUE_KEYS_SEARCHED));
         let firsts = keys.take(KEYS_SEARCHED).filter_map(|&(_, key)| self.table.key(key).first());
-        let oldest = firsts.min_by_key(|&id| self.get(id).order)?;
-        Some(self.get(oldest).address())
+        let tracked = firsts.map(|id| (self.get(id).order, self.get(id).address()));
+        let healthy = self.healthy.waiting().filter_map(|batch| batch.events.first());
+        let (_, oldest) =
+            tracked.chain(healthy.map(|first| (Some(first.order), first.at))).min()?;
+        Some(oldest)
     }
 }

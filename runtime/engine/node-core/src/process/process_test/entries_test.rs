@@ -139,7 +139,9 @@ impl Subject {
         batches.finish(DeliveryResult::Done, now);
         let mut report = batches.take_report(now).unwrap();
         change(&mut row);
-        Arc::make_mut(report.outcomes[0].change.as_mut().unwrap()).row = Some(row.encode());
+        let mut outcomes = report.outcomes.into_vec();
+        Arc::make_mut(outcomes[0].change.as_mut().unwrap()).row = Some(row.encode());
+        report.outcomes = outcomes.into_iter().collect();
         let group = self.group;
         self.node.turn(Input::Member(member::Input::Report { group, worker: WORKER, report }));
         self.run();

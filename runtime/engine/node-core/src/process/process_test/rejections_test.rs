@@ -78,8 +78,13 @@ fn messages(result: &DeliveryResult) -> [ToLeader; 2] {
         change: None,
     };
     let outcomes = vec![outcome];
-    let report =
-        BatchReport { batch, outcomes, n_returned: 0, is_last: true, duration: Duration::ZERO };
+    let report = BatchReport {
+        batch,
+        outcomes: outcomes.into_iter().collect(),
+        n_returned: 0,
+        is_last: true,
+        duration: Duration::ZERO,
+    };
     let event = ResumeEvent {
         position: 0,
         topic: TOPIC,

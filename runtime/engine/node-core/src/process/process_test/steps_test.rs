@@ -42,7 +42,13 @@ fn report(node: &mut Node, batch: BatchId, deliveries: &[Delivery], result: Deli
     let duration = Duration::ZERO;
     let outcomes = vec![Outcome { topic, offset, epoch, attempt, result, duration, change: None }];
     let n_returned = deliveries.len() as u32 - 1;
-    let report = BatchReport { batch, outcomes, n_returned, is_last: true, duration };
+    let report = BatchReport {
+        batch,
+        outcomes: outcomes.into_iter().collect(),
+        n_returned,
+        is_last: true,
+        duration,
+    };
     node.turn(Input::Member(member::Input::Report { group: GROUP, worker: WORKER, report }));
 }
 
