@@ -36,7 +36,7 @@ use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName, serv
 use tidings_types::schema::SchemaOwner;
 use tidings_types::workflow::{DeclaredWorkflow, n_workflow_filters};
 
-use crate::screening::{Claims, Findings, screen_report};
+use crate::screening::{Claims, Findings};
 
 /// The longest duration that a report may claim. Longer durations are cut, so that sums of them cannot overflow.
 const DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
@@ -346,16 +346,16 @@ impl<'a> Principal<'a> {
             }
             ToLeader::Report { group, report, .. } => {
                 report.duration = report.duration.min(DURATION_MAX);
-                if self.check_emitted(check_events()).is_ok() {
-                    self.censor_listed(&mut report.outcomes, check_events);
-                } else {
-                    // Only the events that are at fault may fail, so each one needs findings of its own.
-                    report.outcomes = Outcomes::listed(mem::take(&mut report.outcomes).into_vec());
-                    let mut findings = screen_report(&report.outcomes)?.into_iter().skip(1);
-                    let check_events = || self.check_claims(findings.next().flatten());
-                    self.censor_listed(&mut report.outcomes, check_events);
+                self.check_involved(*group)?;
+                let is_block_allowed = self.check_emitted(check_events()).is_ok();
+                for outcome in report.outcomes.exceptions_mut() {
+                    outcome.duration = outcome.duration.min(DURATION_MAX);
+                    self.censor(&mut outcome.result, outcome.attempt, &mut check_events);
                 }
-                self.check_involved(*group)
+                if !is_block_allowed {
+                    report.outcomes = self.censor_block(mem::take(&mut report.outcomes));
+                }
+                Ok(())
             }
             ToLeader::Received { .. } | ToLeader::Ping { .. } => Ok(()),
             // Its events were not screened, because its receiver upgrades it first.
@@ -363,15 +363,18 @@ impl<'a> Principal<'a> {
         }
     }
 
-    fn censor_listed(
-        &self,
-        outcomes: &mut Outcomes,
-        mut check_events: impl FnMut() -> EventsResult,
-    ) {
-        for outcome in outcomes.exceptions_mut() {
-            outcome.duration = outcome.duration.min(DURATION_MAX);
-            self.censor(&mut outcome.result, outcome.attempt, &mut check_events);
+    /// Lists the successes of a block that emits a forbidden event, so that only those at fault fail. A block is small.
+    fn censor_block(&self, outcomes: Outcomes) -> Outcomes {
+        let are_in_block: Vec<bool> = outcomes.by_position().map(|it| it.is_none()).collect();
+        let mut listed = outcomes.into_vec();
+        for (outcome, is_in_block) in listed.iter_mut().zip(are_in_block) {
+            if is_in_block && let DeliveryResult::DoneEmitting(sections) = &outcome.result {
+                let mut claims = Claims::of_emitted(sections);
+                let check_events = || self.check_claims(claims.take());
+                self.censor(&mut outcome.result, outcome.attempt, check_events);
+            }
         }
+        Outcomes::listed(listed)
     }
 
     /// Checks that the instance may send a message about this group. Only members get events, so the gate is the

@@ -91,7 +91,7 @@ pub(crate) fn screen(message: &Message) -> Result<Findings, BadMessage> {
     }
 }
 
-pub(crate) fn screen_report(outcomes: &Outcomes) -> Result<Findings, BadMessage> {
+fn screen_report(outcomes: &Outcomes) -> Result<Findings, BadMessage> {
     let successes = outcomes.successes();
     if !outcomes.are_well_formed() {
         return Err(BadMessage::InvalidOutcomes);
@@ -162,7 +162,7 @@ impl Claims {
         Some(claims)
     }
 
-    fn of_emitted(sections: &[Bytes]) -> Option<Self> {
+    pub(crate) fn of_emitted(sections: &[Bytes]) -> Option<Self> {
         // Each section has a length before it.
         if sections.len() * size_of::<u64>() + emitted_bytes(sections) > SECTION_BYTES_MAX {
             return None;
