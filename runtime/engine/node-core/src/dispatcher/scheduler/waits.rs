@@ -21,18 +21,34 @@ impl Scheduler {
         let has_outcome =
             |id: &TrackedId| !matches!(self.get(*id).stage(), Stage::Waiting | Stage::InFlight);
         let first_of_key = || self.table.key(self.table.find_key(key_hash)?).first();
-        let Some(id) = self.find(event).filter(has_outcome).or_else(first_of_key) else {
+        let tracked = || {
+            let id = self.find(event).filter(has_outcome).or_else(first_of_key)?;
+            Some((self.get(id).address(), self.get(id).stage(), self.cause_of(id, is_quota_full)))
+        };
+        let Some((first, stage, cause)) = self.healthy_event_of(key_hash).or_else(tracked) else {
             return EventWait::Own(self.cause_of_unread());
         };
-        let first = self.get(id).address();
-        let cause = self.cause_of(id, is_quota_full);
         if first == event {
             EventWait::Own(cause)
-        } else if self.get(id).stage() == Stage::InFlight {
+        } else if stage == Stage::InFlight {
             EventWait::BehindRunning(first)
         } else {
             EventWait::BehindWaiting { first, cause }
         }
+    }
+
+    /// The event that a key has in a healthy batch. It is the first of its key.
+    fn healthy_event_of(&self, key_hash: u64) -> Option<(TopicOffset, Stage, WaitCause)> {
+        let mut batches = self.healthy.is_busy(key_hash).then(|| self.healthy_batches())?;
+        let (first, stage) = batches.find_map(|batch| {
+            let healthy = batch.events.iter().find(|it| it.event.key_hash == key_hash)?;
+            Some((healthy.at, batch.stage.counted()))
+        })?;
+        let cause = match stage {
+            Stage::Done => WaitCause::Commit,
+            _ => WaitCause::Backlog(WaitReason::FreeWorker),
+        };
+        Some((first, stage, cause))
     }
 
     fn cause_of(&self, id: TrackedId, is_quota_full: bool) -> WaitCause {
