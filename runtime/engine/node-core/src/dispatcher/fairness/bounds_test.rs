@@ -78,6 +78,8 @@ fn full_quota_of_dead_letters_blocks_only_failing_keys() {
     assert!(world.dispatcher.is_group_idle(group), "so a seek is possible, which frees quota");
 
     world.dead_letter_percent = 0;
+    // An emitted event would be one more delivery.
+    world.has_plain_acks = true;
     world.publish_keyed(world.topics[0], &["healthy"]);
     world.run(|world| begin_ms + 62_000 < world.now_ms);
     assert_eq!(world.n_delivered, n_delivered + world.groups.len());
