@@ -426,7 +426,10 @@ export class Call implements CallView {
         effects.delete_state || !this.#stateBefore
           ? undefined
           : this.host.plan.state?.encodeChange(rawState, this.#stateBefore);
-      if (change?.json !== undefined) outcome.state = change.json;
+      if (change?.json !== undefined) {
+        outcome.state = change.json;
+        outcome.stateText = change.text;
+      }
       this.handover = { state: change?.next, writes };
     } catch (error) {
       return failed(this.host, event, "unstorable", `cannot store the state: ${describe(error)}`);

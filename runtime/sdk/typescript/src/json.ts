@@ -15,12 +15,40 @@ const DEPTH_MAX = 127;
 /** From here on, JavaScript writes a number with an exponent, so that no reader takes it for exact. */
 const EXPONENT_FROM = 1e21;
 const LONG_NUMBER = /(?:^|[\s:,[])-?\d{16}/;
+const LONG_INTEGERS = /(^|[\s:,[])(-?[1-9]\d{15,})(?=\s*(?:[,\]}]|$))/g;
+/** Begins a string that stands for a long integer. JSON has no other way to spell this character. */
+const MARK = "\\u0000";
 
 const { rawJSON } = JSON as unknown as { rawJSON(text: string): unknown };
 
 /** Parses the body of a response. */
 export function parse(text: string): unknown {
-  return LONG_NUMBER.test(text) ? JSON.parse(text, reviveInteger) : JSON.parse(text);
+  if (!LONG_NUMBER.test(text)) return JSON.parse(text);
+  // Each timer has a long integer, and a reviver would make its whole lease many times slower.
+  if (!text.includes(MARK)) {
+    try {
+      return unquoteIntegers(JSON.parse(text.replace(LONG_INTEGERS, `$1"${MARK}$2"`)));
+    } catch {
+      // The digits were inside a string. The new quote has ended it, and no backslash may follow a string.
+    }
+  }
+  return JSON.parse(text, reviveInteger);
+}
+
+function unquoteIntegers(json: Json): Json {
+  if (typeof json === "string" && json[0] === "\0") return exactInteger(BigInt(json.slice(1)));
+  if (typeof json !== "object" || json === null) return json;
+  if (Array.isArray(json)) return json.map(unquoteIntegers);
+  for (const name in json) {
+    const field = json[name]!;
+    const unquoted = unquoteIntegers(field);
+    if (unquoted !== field) json[name] = unquoted;
+  }
+  return json;
+}
+
+function exactInteger(value: bigint): number | bigint {
+  return Number.isSafeInteger(Number(value)) ? Number(value) : value;
 }
 
 function reviveInteger(_: string, value: unknown, context?: { source: string }): unknown {
@@ -55,7 +83,7 @@ export function toJson(value: unknown, path: string, prepare?: Prepare, depth = 
       if (value.isWellFormed()) return value;
       throw new DataError(`${path}: the string contains an unpaired surrogate`);
     case "bigint":
-      return Number.isSafeInteger(Number(value)) ? Number(value) : value;
+      return exactInteger(value);
     case "number":
       return checkedNumber(value, path);
     case "object":
@@ -83,7 +111,12 @@ function objectToJson(
     throw new DataError(`${path}: the value has a cycle, or more than ${DEPTH_MAX} levels`);
   }
   if (Array.isArray(value)) {
-    return Array.from(value, (item, index) => toJson(item, `${path}.${index}`, prepare, depth));
+    const items = [...value];
+    for (let index = 0; index < items.length; index++) {
+      if (!isPlainLeaf(items[index]))
+        items[index] = toJson(items[index], `${path}.${index}`, prepare, depth);
+    }
+    return items;
   }
   if (value instanceof Date && Number.isNaN(value.getTime())) {
     throw new DataError(`${path}: the date is invalid`);
@@ -98,11 +131,18 @@ function objectToJson(
   if (!isRecord(value)) throw new DataError(`${path}: JSON has no ${value.constructor.name}`);
   // Spreading keeps a field with the name `__proto__` an ordinary field.
   const fields = { ...value };
-  for (const name of Object.keys(fields)) {
-    if (fields[name] === undefined) delete fields[name];
-    else fields[name] = toJson(fields[name], `${path}.${name}`, prepare, depth);
+  for (const name in fields) {
+    const field = fields[name];
+    if (isPlainLeaf(field) || !Object.hasOwn(fields, name)) continue;
+    if (field === undefined) delete fields[name];
+    else fields[name] = toJson(field, `${path}.${name}`, prepare, depth);
   }
   return fields as Json;
+}
+
+/** Most values stay as they are, and so need no path. */
+function isPlainLeaf(value: unknown): boolean {
+  return typeof value === "string" ? value.isWellFormed() : Number.isSafeInteger(value);
 }
 
 /** Whether a value consists of its fields, unlike an array, a `Map` or a `Date`. */
@@ -115,7 +155,10 @@ export function copy(json: Json): Json {
   if (typeof json !== "object" || json === null) return json;
   if (Array.isArray(json)) return json.map(copy);
   const fields = { ...json };
-  for (const name of Object.keys(fields)) fields[name] = copy(fields[name]!);
+  for (const name in fields) {
+    const field = fields[name];
+    if (typeof field === "object" && Object.hasOwn(fields, name)) fields[name] = copy(field);
+  }
   return fields;
 }
 
@@ -124,12 +167,16 @@ export function isSameJson(value: unknown, json: Json): boolean {
   if (typeof json !== "object" || json === null) return value === json;
   if (typeof value !== "object" || value === null) return false;
   if (Object.getPrototypeOf(value) !== Object.getPrototypeOf(json)) return false;
-  const names = Object.keys(json);
-  if (names.length !== Object.keys(value).length) return false;
-  for (const name of names) {
-    if (!isSameJson((value as Fields)[name], (json as Fields)[name]!)) return false;
+  if (Array.isArray(json)) {
+    const items = value as unknown[];
+    return items.length === json.length && json.every((item, i) => isSameJson(items[i], item));
   }
-  return true;
+  let nFields = 0;
+  for (const name in json) {
+    if (!isSameJson((value as Fields)[name], json[name]!)) return false;
+    nFields += 1;
+  }
+  return nFields === Object.keys(value).length;
 }
 
 /** The value at a path, or `undefined`. */

@@ -104,6 +104,8 @@ export interface Outcome extends Omit<
   timers?: Record<string, number | null>;
   expire_in_ms?: number | null;
   asks?: NewAsk[];
+  /** The text of `state`, which the check of its size has written already. */
+  stateText?: string | undefined;
 }
 
 /** The changes that are committed together with an ack. */
@@ -129,7 +131,9 @@ export function encodeOutcome(
       ask.context === null ? { ...ask, context_is_null: true } : ask,
     );
   }
-  return stringify(fields);
+  if (outcome.stateText === undefined) return stringify(fields);
+  fields.state = fields.stateText = undefined;
+  return `${stringify(fields).slice(0, -1)},"state":${outcome.stateText}}`;
 }
 
 export function entriesRequest(service: string, query: Wire.EntriesRequest) {

@@ -53,8 +53,10 @@ export interface Loaded<State = unknown> {
 
 /** The state after a call. */
 export interface StateChange {
-  /** The JSON to store, or `undefined` if nothing has changed. */
-  readonly json: Json | undefined;
+  /** The JSON to store, unless nothing has changed. */
+  readonly json?: Json;
+  /** The text of `json`. */
+  readonly text?: string;
   /** The state for the next call, if the check of the new state has decoded it anyway. */
   readonly next: Loaded | undefined;
 }
@@ -103,24 +105,27 @@ export class Codec<Value = unknown> {
   /** The JSON to store for a value, with the unknown fields of the value that it replaces. */
   encode(value: Value, unknown: readonly UnknownField[]): Json {
     const { subject, schema } = this.options;
-    return this.complete(encodeOutput(schema, value, subject), unknown);
+    const json = encodeOutput(schema, value, subject);
+    this.complete(json, unknown);
+    return json;
   }
 
-  /** Adds the unknown fields to proven JSON, and checks its size. */
-  protected complete(json: Json, unknown: readonly UnknownField[]): Json {
+  /** Adds the unknown fields to proven JSON, checks its size, and returns its text. */
+  protected complete(json: Json, unknown: readonly UnknownField[]): string {
     const { subject, schema } = this.options;
     if (unknown.length > 0) {
       addUnknown(json, unknown);
       // The handler may have chosen a variant that forbids unknown fields.
       decode(schema, json, subject);
     }
-    const nBytes = utf8Length(stringify(json));
+    const text = stringify(json);
+    const nBytes = utf8Length(text);
     if (nBytes > VALUE_BYTES_MAX) {
       throw new DataError(
         `the new ${subject} has ${nBytes} bytes; the limit is ${VALUE_BYTES_MAX}`,
       );
     }
-    return json;
+    return text;
   }
 
   #read(version: number, json: Json): Value {
@@ -150,7 +155,7 @@ export class StateCodec<State = unknown> extends Codec<State> {
     const { json, decoded } = prove(this.options.schema, state, "state");
     // Only the stored JSON shows which unknown fields have ended with their objects.
     const next = unknown.length > 0 ? undefined : { state: decoded, unchanged: json, unknown };
-    const isChanged = !isDeepStrictEqual(json, unchanged);
-    return { json: isChanged ? this.complete(json, unknown) : undefined, next };
+    if (isDeepStrictEqual(json, unchanged)) return { next };
+    return { json, text: this.complete(json, unknown), next };
   }
 }

@@ -63,6 +63,19 @@ test("large integers keep all their digits", () => {
   assert.equal(encodeOutput(z.coerce.bigint(), 5n, "state"), 5);
 });
 
+test("long digits are integers only outside of strings, fractions and names", () => {
+  const digits = "12345678901234567890";
+  const big = BigInt(digits);
+  for (const text of [`a: ${digits}, b`, `[${digits}]`, `\\", ${digits}}`, `\0${digits}`]) {
+    assert.deepEqual(parse(`[${JSON.stringify(text)}, ${digits} ]`), [text, big]);
+  }
+  assert.deepEqual(parse(` -${digits}\n`), -big);
+  assert.deepEqual(parse(`[${digits},${digits}.5,${digits}e0]`), [big, Number(big), Number(big)]);
+  assert.equal(stringify(parse(`{"__proto__":${digits}}`)), `{"__proto__":${digits}}`);
+  assert.throws(() => parse(`{"a":1, ${digits}:2}`), SyntaxError);
+  assert.throws(() => parse(`[0${digits}]`), SyntaxError);
+});
+
 test("values that JSON would change are refused", () => {
   const cycle: unknown[] = [];
   cycle.push(cycle);
