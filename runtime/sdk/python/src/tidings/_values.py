@@ -56,7 +56,8 @@ def dump_typed(
     """The JSON of a value with a type. The caller reads it back, and calls `check_same`."""
     try:
         encoded = serializer.to_json(value, by_alias=True, round_trip=round_trip, warnings=False)
-        if b"NaN" in encoded or b"Infinity" in encoded:
+        # For short bytes, `in` takes several times as long.
+        if encoded.find(b"NaN") >= 0 or encoded.find(b"Infinity") >= 0:
             from_json(encoded, allow_inf_nan=False)
     except ValueError:
         # Pydantic's error does not name the field.
@@ -81,9 +82,11 @@ def dump_untyped(value: object, path: str) -> bytes:
 def check_same(written: Any, read: Any, path: str) -> None:
     """Compares a value with the copy that its type has read from its JSON."""
     fields = fields_of(written)
-    if fields is not None and _class_of(written) is _class_of(read):
+    if fields is not None and (
+        type(written) is type(read) or _class_of(written) is _class_of(read)
+    ):
         # `==` would also compare private attributes, and a class may redefine it.
-        return check_same(fields, fields_of(read), path)
+        written, read = fields, fields_of(read)
     if written == read:
         return
     if isinstance(written, Mapping) and isinstance(read, Mapping):
