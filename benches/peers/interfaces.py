@@ -26,6 +26,8 @@ HERE = Path(__file__).resolve().parent
 INTERFACES = ["rust", "python", "typescript", "http"]
 # The share of `--seconds` that each round after the first should take. Only the last round counts.
 ROUND_SHARES = [0.1, 0.3, 1]
+# Node.js needs longer to compile its code.
+JIT_ROUND_SHARES = [0.1, 0.3, 1, 1, 1]
 N_OPERATIONS_MIN = 32
 N_MAP_KEYS = 16
 # For each of `--seconds`. That is 50 MB, far more than a node keeps in memory.
@@ -107,6 +109,7 @@ class Feature:
             TIDINGS_RETENTION__ARCHIVE_AFTER=self.archive_after,
         )
         self.node = Connection(url)
+        self.round_shares = JIT_ROUND_SHARES if interface == "typescript" else ROUND_SHARES
         wait_until(lambda: Connection(url).call("/v1/topics", {"name": "baskets"}))
         (self.folder / "baskets").write_text("".join(f"{one.text()}\n" for one in self.inputs))
         command = {
@@ -159,7 +162,7 @@ class Feature:
     def measure(self) -> Figures:
         self.seed()
         figures = self.run_round(N_OPERATIONS_MIN)
-        for share in ROUND_SHARES:
+        for share in self.round_shares:
             n_operations = int(figures.rate * share * self.options.seconds)
             figures = self.run_round(max(n_operations, N_OPERATIONS_MIN))
         return figures
