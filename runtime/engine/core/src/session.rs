@@ -335,15 +335,6 @@ impl Positions {
         self.0.get(position / 64).is_some_and(|word| word & (1 << (position % 64)) != 0)
     }
 
-    /// All positions of a batch with this many events.
-    pub fn all(n_events: usize) -> Self {
-        let mut words = vec![u64::MAX; n_events / 64];
-        if !n_events.is_multiple_of(64) {
-            words.push((1 << (n_events % 64)) - 1);
-        }
-        Self(words)
-    }
-
     pub const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

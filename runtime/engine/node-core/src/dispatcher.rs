@@ -270,7 +270,7 @@ impl Dispatcher {
     pub(crate) fn end_read(&mut self, now: Clocks, read: EventRead, result: ReadResult) {
         self.turn(now, |this| {
             if this.groups.contains_key(&read.group) {
-                this.with_healthy_batches(read.group, |group, turn| {
+                this.with_group(read.group, |group, turn| {
                     group.end_read(TopicOffset::new(read.topic, read.from), result, turn);
                 });
             }
@@ -281,9 +281,7 @@ impl Dispatcher {
     pub(crate) fn end_store_read(&mut self, now: Clocks, result: StoreResult) {
         self.turn(now, |this| {
             if this.groups.contains_key(&result.group) {
-                this.with_healthy_batches(result.group, |group, turn| {
-                    group.end_store_read(result, turn)
-                });
+                this.with_group(result.group, |group, turn| group.end_store_read(result, turn));
             }
         });
     }
@@ -301,7 +299,7 @@ impl Dispatcher {
                     CommandFailure::NotProposed
                 }
                 Some(_) => {
-                    return this.with_group(group, |group, _| {
+                    return this.with_tracked_group(group, |group, _| {
                         group.commits.add_edit(token, edit, &mut group.scheduler);
                     });
                 }
@@ -331,7 +329,7 @@ impl Dispatcher {
             self.groups.get_mut(&group).and_then(|it| it.commits.capacity.offer(now.mono_ms));
         if let Some(n_bytes) = offer {
             self.turn(now, |this| {
-                this.with_group(group, |it, _| it.scheduler.offer_capacity(n_bytes))
+                this.with_tracked_group(group, |it, _| it.scheduler.offer_capacity(n_bytes))
             });
         }
     }
@@ -364,9 +362,7 @@ impl Dispatcher {
     pub fn proposal_applied(&mut self, now: Clocks, token: Token) {
         self.turn(now, |this| {
             if let Some((group, pending)) = this.proposals.take(token) {
-                this.with_healthy_batches(group, |group, turn| {
-                    group.proposal_applied(pending, turn)
-                });
+                this.with_group(group, |group, turn| group.proposal_applied(pending, turn));
             }
         });
     }
@@ -375,7 +371,7 @@ impl Dispatcher {
     pub(crate) fn proposal_lost(&mut self, now: Clocks, token: Token) {
         self.turn(now, |this| {
             if let Some((group, pending)) = this.proposals.take(token) {
-                this.with_healthy_batches(group, |group, turn| group.proposal_lost(pending, turn));
+                this.with_group(group, |group, turn| group.proposal_lost(pending, turn));
             }
         });
     }
@@ -509,7 +505,7 @@ impl Dispatcher {
             }
         }
         self.mark_dirty(snapshot.group).scheduler.held_keys = self.held_keys.clone();
-        self.with_group(snapshot.group, |group, turn| group.apply_snapshot(snapshot, turn));
+        self.with_tracked_group(snapshot.group, |group, turn| group.apply_snapshot(snapshot, turn));
     }
 
     /// Restarts a group that a seek has moved. All its state is dropped, and the processes that run its service report
@@ -602,9 +598,7 @@ impl Dispatcher {
             | Effect::Paused { group, .. } => {
                 // An outcome can reach the log after its group was removed.
                 if self.groups.contains_key(group) {
-                    self.with_healthy_batches(*group, |group, turn| {
-                        group.apply_effect(effect, turn)
-                    });
+                    self.with_group(*group, |group, turn| group.apply_effect(effect, turn));
                 }
             }
             Effect::BatchReply(_)
@@ -646,19 +640,19 @@ impl Dispatcher {
     }
 
     /// Changes one group, after all its events have become tracked events.
-    fn with_group<T>(
+    fn with_tracked_group<T>(
         &mut self,
         group: GroupId,
         change: impl FnOnce(&mut GroupDispatcher, &mut TurnContext<'_>) -> T,
     ) -> T {
-        self.with_healthy_batches(group, |group, turn| {
+        self.with_group(group, |group, turn| {
             group.take_all_apart(turn);
             change(group, turn)
         })
     }
 
     /// Changes one group, within its memory quota. The change must take its healthy batches into account.
-    fn with_healthy_batches<T>(
+    fn with_group<T>(
         &mut self,
         group: GroupId,
         change: impl FnOnce(&mut GroupDispatcher, &mut TurnContext<'_>) -> T,
@@ -739,7 +733,7 @@ impl Dispatcher {
     fn advance_dirty(&mut self) {
         let mut dirty = mem::take(&mut self.dirty);
         for group in dirty.drain(..) {
-            if let Some(wake_ms) = self.with_healthy_batches(group, GroupDispatcher::advance) {
+            if let Some(wake_ms) = self.with_group(group, GroupDispatcher::advance) {
                 self.wakes.push(Reverse((wake_ms, group)));
             }
         }

@@ -36,19 +36,23 @@ enum HeldResult {
     Success {
         is_kept: bool,
     },
-    Exception(Option<Box<Outcome>>),
+    Exception(Box<Outcome>),
+    /// An exception that is confirmed, or was never kept.
+    Forgotten,
 }
 
 impl HeldResult {
     const fn is_kept(&self) -> bool {
-        matches!(self, Self::Success { is_kept: true } | Self::Exception(Some(_)))
+        matches!(self, Self::Success { is_kept: true } | Self::Exception(_))
     }
 
     /// Returns whether it was kept.
     fn forget(&mut self) -> bool {
         match self {
             Self::Success { is_kept } => std::mem::take(is_kept),
-            Self::Exception(outcome) => outcome.take().is_some(),
+            Self::Exception(_) | Self::Forgotten => {
+                std::mem::replace(self, Self::Forgotten).is_kept()
+            }
         }
     }
 }
@@ -94,9 +98,9 @@ impl HeldBatch {
             let result = match exception {
                 None => HeldResult::Success { is_kept: !self.is_void },
                 Some(outcome) if self.is_void || outcome.result == DeliveryResult::NotStarted => {
-                    HeldResult::Exception(None)
+                    HeldResult::Forgotten
                 }
-                Some(outcome) => HeldResult::Exception(Some(Box::new(outcome.clone()))),
+                Some(outcome) => HeldResult::Exception(Box::new(outcome.clone())),
             };
             self.n_unconfirmed += usize::from(result.is_kept());
             self.results.push(result);
@@ -132,7 +136,7 @@ impl HeldBatch {
     }
 
     pub(super) fn void(&mut self) {
-        self.results.fill_with(|| HeldResult::Exception(None));
+        self.results.fill_with(|| HeldResult::Forgotten);
         self.successes.clear();
         self.n_unconfirmed = 0;
         self.is_in_doubt = false;
@@ -165,7 +169,8 @@ impl HeldBatch {
                 successes.next();
                 None
             }
-            HeldResult::Exception(outcome) => outcome.as_deref().cloned(),
+            HeldResult::Exception(outcome) => Some(Outcome::clone(outcome)),
+            HeldResult::Forgotten => None,
         });
         let results = results.chain(std::iter::repeat(None));
         let events = (0..).zip(&self.events).zip(results);

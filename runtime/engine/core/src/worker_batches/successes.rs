@@ -106,6 +106,14 @@ impl Successes {
         events.map_while(move |(range, idx)| Success::read(range, idx, &mut rest))
     }
 
+    /// Its events, without reading their records.
+    pub fn events(&self) -> impl Iterator<Item = TopicOffset> {
+        self.ranges.iter().flat_map(|&SuccessRange { first, n_events, .. }| {
+            (0..n_events)
+                .map(move |idx| TopicOffset::new(first.topic, first.offset.plus(idx.into())))
+        })
+    }
+
     pub fn joined(&self) -> Option<&JoinedSection> {
         self.joined.as_deref()
     }

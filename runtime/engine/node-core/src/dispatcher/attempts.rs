@@ -37,7 +37,7 @@ impl Dispatcher {
 
     /// Takes the healthy batches of an existing group apart.
     pub(crate) fn track_all_events(&mut self, now: Clocks, group: GroupId) {
-        self.turn(now, |this| this.with_group(group, |_, _| ()));
+        self.turn(now, |this| this.with_tracked_group(group, |_, _| ()));
     }
 
     /// The state of the attempt for which a process has sent a request.

@@ -31,7 +31,7 @@ impl Dispatcher {
                 }
             }
             for group in busy {
-                this.with_group(group, |group, turn| {
+                this.with_tracked_group(group, |group, turn| {
                     scope.keys.iter().for_each(|key| group.scheduler.place_hash(key.hash));
                     if is_on_hold {
                         group.recall_keys(scope, turn);
@@ -46,7 +46,7 @@ impl Dispatcher {
             group.scheduler.types.topics().keys().any(|&topic| scope.has_topic(topic))
         });
         for group in readers.map(|(&id, _)| id).collect::<Vec<_>>() {
-            self.with_group(group, |group, turn| {
+            self.with_tracked_group(group, |group, turn| {
                 let is_erased = |id| {
                     let scheduler = &group.scheduler;
                     scheduler.get(id).is_settled && scope.has_key_hash(scheduler.key_hash(id))

@@ -32,7 +32,7 @@ use tidings_types::offset::TopicOffset;
 use crate::dispatcher::events::log_scan::LogScan;
 use crate::dispatcher::events::tracked_events::Stage;
 use crate::dispatcher::failures::reservations::Isolation;
-use crate::dispatcher::keyed_state::key_commits::KeyCommits;
+use crate::dispatcher::keyed_state::key_commits::{KeyCommits, Rest};
 use crate::dispatcher::keyed_state::timers::Timers;
 use crate::dispatcher::members::group_members::GroupMembers;
 use crate::dispatcher::outcomes::gaps::{Gaps, SkipCause};
@@ -57,9 +57,11 @@ pub(super) struct GroupDispatcher {
     pub(super) outcome_queue: OutcomeQueue,
     gaps: Gaps,
     pub(super) isolation: Option<Isolation>,
-    /// The uncommitted outcomes and edits of keys; empty unless the group is stateful.
+    /// The uncommitted transactions of healthy batches, and in a stateful group the outcomes and edits of keys.
     pub(super) commits: KeyCommits,
-    healthy: healthy::HealthyCommits,
+    gathering: healthy::Gathering,
+    /// The reports of healthy batches in a row that had exceptions.
+    n_exceptional_reports: usize,
     /// The timers of keys; `None` unless the group is stateful.
     pub(super) timers: Option<Timers>,
     /// The first batch after the last seek of this term. Only the successes of earlier batches still count.
@@ -140,7 +142,6 @@ impl GroupDispatcher {
         self.scheduler.set_least_window(turn.limits.window_events_min, n_at_workers);
         let is_served = self.members.can_deliver(turn.sessions) && !self.awaits_cell;
         self.review_healthy(is_served && self.may_deliver(), turn);
-        self.propose_healthy(turn);
         let poison_wait_ms = self.poison_events_wait_until_ms(turn);
         self.scheduler.hold_poison_events(poison_wait_ms.is_some());
 
@@ -150,7 +151,11 @@ impl GroupDispatcher {
         if must_scan {
             self.scan_reported(turn);
         }
-        let rest = self.commits.propose(&mut self.scheduler, &mut self.outcome_queue, turn);
+        let gather_until_ms = self.gather_outcomes(turn);
+        let rest = match gather_until_ms {
+            Some(_) => Rest::default(),
+            None => self.commits.propose(&mut self.scheduler, &mut self.outcome_queue, turn),
+        };
         if !rest.interrupted.is_empty() {
             let is_selected = |id| {
                 rest.interrupted.contains(&self.scheduler.key_hash(id))
@@ -183,7 +188,9 @@ impl GroupDispatcher {
             timers.advance(turn);
         }
 
-        self.outcome_queue.propose(&mut self.scheduler, turn);
+        if gather_until_ms.is_none() {
+            self.outcome_queue.propose(&mut self.scheduler, turn);
+        }
         self.gaps.propose(SkipCause::Gap, turn);
         self.scan.filtered.propose(SkipCause::OtherCell, turn);
         self.update_pauses(turn);
@@ -193,7 +200,7 @@ impl GroupDispatcher {
             self.members.send(member_idx, message, turn);
         }
         self.check_invariants();
-        self.next_wake_ms(poison_wait_ms, turn)
+        self.next_wake_ms(poison_wait_ms, gather_until_ms, turn)
     }
 
     /// Scans and delivers until neither makes progress, and then requests the next events.
@@ -278,7 +285,12 @@ impl GroupDispatcher {
         }
     }
 
-    fn next_wake_ms(&mut self, poison_wait_ms: Option<u64>, turn: &TurnContext<'_>) -> Option<u64> {
+    fn next_wake_ms(
+        &mut self,
+        poison_wait_ms: Option<u64>,
+        gather_until_ms: Option<u64>,
+        turn: &TurnContext<'_>,
+    ) -> Option<u64> {
         let now_ms = turn.now_ms;
         let isolation_wakes_ms = self.isolation_wakes_ms(turn);
         let waits = self.members.declarations().map(|(_, declaration)| declaration.batching.wait);
@@ -292,6 +304,7 @@ impl GroupDispatcher {
             .chain(self.scheduler.claim_wake_ms())
             .chain(self.commits.wake_ms())
             .chain(self.healthy_wake_ms())
+            .chain(gather_until_ms)
             .chain(self.gaps.wake_ms())
             .chain(self.scan.filtered.wake_ms())
             .chain(self.outcome_queue.wakes_ms().into_iter().flatten())

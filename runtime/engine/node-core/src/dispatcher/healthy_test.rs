@@ -3,17 +3,19 @@
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::entry::SectionKind;
+use tidings_types::limits::{OUTCOMES_DELAY_MAX, RETURN_AFTER};
 use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::seam::millis;
 
-use crate::dispatcher::driver_test::World;
+use crate::dispatcher::driver_test::{NODE, World};
 use crate::work::{EventWait, UnsettledEvent, WaitCause};
 
 const WORKER: WorkerId = WorkerId::new(0);
 const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 
-/// A world whose first group emits an event for each event, and has proposed the outcomes of one event for each key.
+/// A world whose first group emits an event for each event, and has delivered one event for each key to its only worker.
 /// Returns that group, and the number of events that it had handled before.
-fn world_with_proposal() -> (World, GroupId, usize) {
+fn world_with_batch() -> (World, GroupId, usize) {
     let mut world = World::new(7, 1);
     world.use_healthy_batches();
     world.fail_percent = 0;
@@ -25,12 +27,22 @@ fn world_with_proposal() -> (World, GroupId, usize) {
     world.run(|_| false);
 
     let group = world.groups[0];
-    world.publish_keyed(world.topics[0], &KEYS);
+    deliver(&mut world, &KEYS);
+    (world, group, earlier.len())
+}
+
+/// The same world, after it has proposed the outcomes of that batch.
+fn world_with_proposal() -> (World, GroupId, usize) {
+    let (mut world, group, n_earlier) = world_with_batch();
+    world.work_and_report(group, WORKER);
+    (world, group, n_earlier)
+}
+
+fn deliver(world: &mut World, keys: &[&str]) {
+    world.publish_keyed(world.topics[0], keys);
     while !world.reads.is_empty() {
         world.reply_to_read(false);
     }
-    world.work_and_report(group, WORKER);
-    (world, group, earlier.len())
 }
 
 fn proposed_kinds(world: &World) -> Vec<SectionKind> {
@@ -47,6 +59,41 @@ fn a_healthy_batch_is_one_proposal() {
     assert_eq!(proposed_kinds(&world), [SectionKind::MergedTransaction]);
     world.finish();
     assert_eq!(world.emitted_ids().len(), n_earlier + KEYS.len());
+}
+
+#[test]
+fn a_slow_event_leaves_the_events_before_and_after_it_healthy() {
+    let (mut world, group, n_earlier) = world_with_batch();
+    // Three events start and end, and the fourth one starts.
+    (0..7).for_each(|_| world.work_at(NODE, group, WORKER));
+    world.pass(millis(RETURN_AFTER));
+    world.take_report_at(NODE, group, WORKER);
+    world.work_and_report(group, WORKER);
+    world.work_and_report(group, WORKER);
+    let merged = SectionKind::MergedTransaction;
+    let mut kinds = proposed_kinds(&world);
+    kinds.sort_by_key(|&kind| kind == merged);
+    assert_eq!(kinds, [SectionKind::Transaction, merged, merged]);
+    world.finish();
+    assert_eq!(n_started(&world, group), n_earlier + KEYS.len());
+    assert_eq!(world.emitted_ids().len(), n_earlier + KEYS.len());
+}
+
+#[test]
+fn a_batch_shares_its_transaction_with_one_that_is_in_flight_but_waits_only_briefly() {
+    for is_second_slow in [false, true] {
+        let (mut world, group, _) = world_with_batch();
+        deliver(&mut world, &["x"]);
+        world.work_and_report(group, WORKER);
+        assert_eq!(proposed_kinds(&world), []);
+        if is_second_slow {
+            world.pass(millis(OUTCOMES_DELAY_MAX));
+        } else {
+            world.work_and_report(group, WORKER);
+        }
+        assert_eq!(proposed_kinds(&world), [SectionKind::MergedTransaction]);
+        world.finish();
+    }
 }
 
 #[test]
@@ -101,10 +148,7 @@ fn operators_see_that_a_key_waits_for_the_commit_of_its_batch() {
 fn the_refused_copies_of_one_batch_leave_the_next_batch_whole() {
     let (mut world, group, _) = world_with_proposal();
     world.pass(1_000);
-    world.publish_keyed(world.topics[0], &["x", "y"]);
-    while !world.reads.is_empty() {
-        world.reply_to_read(false);
-    }
+    deliver(&mut world, &["x", "y"]);
     world.work_and_report(group, WORKER);
     world.apply_proposals(1 + KEYS.len());
     assert_eq!(proposed_kinds(&world), [SectionKind::MergedTransaction]);

@@ -85,7 +85,7 @@ impl Dispatcher {
             self.send_group_deleted(member, group);
             return Ok(());
         }
-        self.with_healthy_batches(group, |group, turn| {
+        self.with_group(group, |group, turn| {
             if !matches!(message, ToLeader::Report { .. }) {
                 group.take_all_apart(turn);
             }
@@ -207,7 +207,7 @@ impl Dispatcher {
                 self.send_group_deleted(member, group);
                 continue;
             }
-            self.with_group(group, |group, turn| {
+            self.with_tracked_group(group, |group, turn| {
                 let member_idx = group.members.find_or_add(member);
                 group.resume(member_idx, resume, turn);
             });

@@ -63,7 +63,7 @@ use crate::held_keys::HeldKeys;
 pub(super) use batch::BatchSize;
 pub(super) use blame::Blame;
 pub(super) use claims::Resumable;
-pub(super) use healthy::TakenApart;
+pub(super) use healthy::{ReportedParts, TakenApart};
 pub(super) use routes::Candidate;
 
 /// The unsettled events of one group, from their read until their settlement.

@@ -148,10 +148,10 @@ impl TurnContext<'_> {
                 (SectionKind::Transaction, false)
             }
             PendingProposal::Gaps(_) | PendingProposal::Filtered(_) => (SectionKind::Acks, false),
-            PendingProposal::Keys { is_merged: false, .. } => (SectionKind::KeyTransactions, false),
-            PendingProposal::Keys { is_merged: true, .. } | PendingProposal::Healthy(_) => {
+            PendingProposal::Keys(ref section) if section.is_merged => {
                 (SectionKind::MergedTransaction, false)
             }
+            PendingProposal::Keys(_) => (SectionKind::KeyTransactions, false),
             PendingProposal::Outcomes(PendingOutcomes::DeadLetter(_)) | PendingProposal::Timers => {
                 (SectionKind::Command, false)
             }

@@ -1,18 +1,18 @@
 //! Healthy batch: first attempts of different keys, which the scheduler tracks as a whole.
 //!
 //! ```text
-//!   Filling ─┬───────────────────────┬▶ InFlight ─┬▶ Acked ─────────────────┬▶ settled
-//!            └▶ Reading ──▶ Ready ───┘            └▶ Reported ──▶ Proposed ─┘
+//!   Filling ─┬───────────────────────┬▶ InFlight ─┬▶ Acked ────┬▶ settled
+//!            └▶ Reading ──▶ Ready ───┘            └▶ Reported ─┘
 //!               (in a stateful group)                (with rows or emitted events)
 //! ```
 //!
-//! Its events share the memory of their sections. Whenever anything else happens to one of them, the batch is *taken
-//! apart* into [tracked events](super::tracked_events).
+//! Its events share the memory of their sections. Those that a member returns become a batch of their own. Whenever anything
+//! else happens to one of them, the batch is *taken apart* into [tracked events](super::tracked_events).
 
 use std::ops::Range;
 
 use bytes::Bytes;
-use tidings_core::worker_batches::{Delivery, Successes};
+use tidings_core::worker_batches::{BatchReport, Delivery, Successes};
 use tidings_types::id::{TopicId, TypeHash};
 use tidings_types::layout::acks::AckKind;
 use tidings_types::layout::key_transactions::SettledEvent;
@@ -31,7 +31,15 @@ const SECTIONS_BYTES_MAX: usize = 4 * DELIVERY_BYTES_MAX;
 
 /// Identifies a healthy batch in its group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct HealthyId(pub(crate) u64);
+pub(crate) struct HealthyId(u64);
+
+impl HealthyId {
+    /// Advances to the next ID, and returns it.
+    pub(crate) const fn advance(&mut self) -> Self {
+        self.0 += 1;
+        *self
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HealthyStage {
@@ -43,9 +51,8 @@ pub(crate) enum HealthyStage {
     InFlight,
     /// All events have succeeded without rows and emitted events, and their acks are in the outcome queue.
     Acked,
-    /// All events have succeeded, and wait for their merged transaction.
+    /// All events have succeeded, and their transaction is in the key commits.
     Reported,
-    Proposed,
 }
 
 impl HealthyStage {
@@ -54,7 +61,7 @@ impl HealthyStage {
         match self {
             Self::Filling | Self::Reading | Self::Ready => Stage::Waiting,
             Self::InFlight => Stage::InFlight,
-            Self::Acked | Self::Reported | Self::Proposed => Stage::Done,
+            Self::Acked | Self::Reported => Stage::Done,
         }
     }
 }
@@ -84,6 +91,8 @@ pub(crate) struct Sent {
     pub(crate) batch: MemberBatch,
     /// Its index among the [in-flight batches](crate::dispatcher::members::in_flight).
     pub(crate) idx: usize,
+    /// The position of its first event there.
+    pub(crate) position: usize,
 }
 
 #[derive(Debug)]
@@ -183,17 +192,41 @@ impl HealthyBatch {
         self.events.iter().map(delivery).collect()
     }
 
-    /// Takes the block of its report, and the stage that follows. Returns `false` instead, unless the block has a success
-    /// for each event.
-    pub(crate) fn succeed(&mut self, successes: &Successes) -> bool {
-        if successes.len() != self.events.len() {
-            return false;
+    /// Whether a report has only plain successes, and matches its events.
+    pub(crate) fn is_plain_report(&self, report: &BatchReport) -> bool {
+        let successes = report.outcomes.successes();
+        let n_ended = successes.len() + report.n_returned as usize;
+        report.outcomes.exceptions().len() == 0
+            && n_ended <= self.events.len()
+            && report.is_last == (n_ended == self.events.len())
+            && successes.events().zip(&self.events).all(|(at, healthy)| at == healthy.at)
+    }
+
+    /// Moves the events from `start` on into a new batch. This one must be in flight.
+    pub(crate) fn split_off(&mut self, start: usize, id: HealthyId) -> Self {
+        let events = self.events.split_off(start);
+        let rows = self.rows.split_off(start.min(self.rows.len()));
+        let events_bytes = events.iter().map(|healthy| healthy.event.encoded_bytes()).sum();
+        let added_bytes = rows.iter().map(|row| row_bytes(row)).sum();
+        self.events_bytes -= events_bytes;
+        self.added_bytes -= added_bytes;
+        Self {
+            id,
+            events,
+            rows,
+            sent: self.sent.map(|sent| Sent { position: sent.position + start, ..sent }),
+            successes: Successes::default(),
+            spans: self.spans.clone(),
+            events_bytes,
+            added_bytes,
+            ..*self
         }
+    }
+
+    /// Takes a block with a success for each event, and the stage that follows.
+    pub(crate) fn succeed(&mut self, successes: &Successes) {
         let mut needs_transaction = !self.rows.is_empty() || successes.joined().is_some();
         for (healthy, success) in self.events.iter_mut().zip(successes.iter()) {
-            if success.event != healthy.at {
-                return false;
-            }
             healthy.is_ignored = success.is_ignored;
             needs_transaction |= success.sections().next().is_some();
         }
@@ -204,7 +237,6 @@ impl HealthyBatch {
         } else {
             self.stage = HealthyStage::Acked;
         }
-        true
     }
 
     /// Whether it may have an event in this range.

@@ -11,7 +11,7 @@ use crate::dispatcher::fairness::budget::ENTRIES_KEPT;
 const WORD_BITS: usize = u64::BITS as usize;
 
 /// An index in four bytes, even as an [`Option`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SlotId(NonZeroU32);
 
 impl SlotId {

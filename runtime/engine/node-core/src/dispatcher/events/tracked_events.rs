@@ -46,7 +46,7 @@ impl TrackedId {
 pub(crate) struct KeyId(pub(crate) u32);
 
 /// Identifies a locked key in the [key commits](crate::dispatcher::keyed_state::key_commits).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LockId(pub(crate) SlotId);
 
 /// The index of an [in-flight batch](crate::dispatcher::members::in_flight) and a position in it, as one

@@ -152,15 +152,12 @@ impl GroupDispatcher {
             PendingProposal::Outcomes(outcomes) => {
                 self.outcome_queue.proposal_applied(outcomes, &mut self.scheduler, turn);
             }
-            PendingProposal::Keys { epoch, keys, is_merged } => self.commits.proposal_applied(
-                epoch,
-                keys,
-                is_merged,
-                &mut self.scheduler,
-                &mut self.outcome_queue,
-                turn,
-            ),
-            PendingProposal::Healthy(proposed) => self.healthy_proposal_ended(proposed, turn),
+            PendingProposal::Keys(section) => {
+                // If the log has accepted the batches, their effects have ended them already.
+                self.take_apart_each(&section.batches, turn);
+                let Self { commits, scheduler, outcome_queue, .. } = self;
+                commits.proposal_applied(section, scheduler, outcome_queue, turn);
+            }
             PendingProposal::Gaps(_) => self.gaps.proposal_applied(),
             PendingProposal::Filtered(_) => self.scan.filtered.proposal_applied(),
             PendingProposal::Timers => self.timers.iter_mut().for_each(Timers::proposal_applied),
@@ -174,10 +171,10 @@ impl GroupDispatcher {
             PendingProposal::Outcomes(outcomes) => {
                 self.outcome_queue.proposal_lost(outcomes, now_ms)
             }
-            PendingProposal::Keys { keys, .. } => {
-                self.commits.proposal_lost(&keys, &mut self.scheduler, now_ms)
+            PendingProposal::Keys(section) => {
+                self.take_apart_each(&section.batches, turn);
+                self.commits.proposal_lost(&section, &mut self.scheduler, now_ms)
             }
-            PendingProposal::Healthy(proposed) => self.healthy_proposal_ended(proposed, turn),
             PendingProposal::Gaps(acks) => self.gaps.proposal_lost(acks, now_ms),
             PendingProposal::Filtered(acks) => self.scan.filtered.proposal_lost(acks, now_ms),
             PendingProposal::Timers => {

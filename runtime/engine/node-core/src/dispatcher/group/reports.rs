@@ -37,24 +37,12 @@ impl GroupDispatcher {
     ) -> Result<(), BadMessage> {
         let batch = MemberBatch { member: member_idx, batch: report.batch };
         if self.report_healthy(batch, &report, turn) {
-            let speed = &mut self.members.get_mut(member_idx).speed;
-            speed.batch_ended(report.outcomes.len(), report.duration);
             self.notify_outcomes(member_idx, worker, report.outcomes, turn);
             return Ok(());
         }
         let reported = self.scheduler.report(member_idx, &report)?;
         let Some(Reported { ended, returned, unused_turn }) = reported else { return Ok(()) };
-        // A batch that never started keeps its turn. After a panic, the next batch meets a worker that has ended.
-        if let Some(kind) = unused_turn {
-            self.is_turn_of_first = kind == AttemptKind::First;
-        }
-        let n_workers = self.members.get(member_idx).n_workers;
-        let speed = &mut self.members.get_mut(member_idx).speed;
-        if report.n_returned > 0 {
-            speed.batch_returned(!report.duration.is_zero(), n_workers);
-        } else if report.is_last {
-            speed.batch_ended(ended.len(), report.duration);
-        }
+        self.note_report(member_idx, &report, unused_turn);
         let mut outcomes = report.outcomes.into_vec();
         for (id, outcome) in ended.into_iter().zip(&mut outcomes) {
             if let Some(id) = id {
@@ -79,6 +67,25 @@ impl GroupDispatcher {
         }
         self.notify_outcomes(member_idx, worker, Outcomes::listed(outcomes), turn);
         Ok(())
+    }
+
+    /// Learns from a report how fast its member is, and whose turn it is.
+    pub(super) fn note_report(
+        &mut self,
+        member_idx: MemberIdx,
+        report: &BatchReport,
+        unused_turn: Option<AttemptKind>,
+    ) {
+        // A batch that never started keeps its turn. After a panic, the next batch meets a worker that has ended.
+        if let Some(kind) = unused_turn {
+            self.is_turn_of_first = kind == AttemptKind::First;
+        }
+        let member = self.members.get_mut(member_idx);
+        if report.n_returned > 0 {
+            member.speed.batch_returned(!report.duration.is_zero(), member.n_workers);
+        } else if report.is_last {
+            member.speed.batch_ended(report.outcomes.len(), report.duration);
+        }
     }
 
     /// Emits outcomes for logs, metrics and the delivery history.

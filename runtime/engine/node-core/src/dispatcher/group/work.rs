@@ -20,10 +20,10 @@ impl GroupDispatcher {
             let has_worker =
                 declaration.is_none() || member.n_workers == 0 || n_ahead < member.n_workers;
             let batch = MemberBatch { member: sent.member, batch: sent.id };
-            let healthy = self.scheduler.healthy_batches();
-            let healthy = healthy.filter(move |it| it.sent.is_some_and(|at| at.batch == batch));
-            let healthy = healthy.flat_map(HealthyBatch::addresses).enumerate();
-            let healthy = healthy.map(move |(idx, event)| InFlightEvent {
+            let healthy = self.scheduler.find_healthy(batch);
+            let healthy = healthy.and_then(|id| self.scheduler.healthy_batch(id));
+            let healthy = healthy.into_iter().flat_map(HealthyBatch::addresses);
+            let healthy = healthy.enumerate().map(move |(idx, event)| InFlightEvent {
                 event,
                 member: member.node,
                 attempt: 1,

@@ -19,13 +19,14 @@
 //! A key is [locked](Scheduler::lock_key) while it has an outcome, an edit or the removal of a cancelled timer that is
 //! not committed.
 //!
-//! The runs in a section are [merged](super::merging) if that pays. If the log refuses them together, each is proposed
-//! again in a transaction of its own.
+//! A [healthy batch](crate::dispatcher::events::healthy_batch) is validated as a whole, and shares the sections of the
+//! keys. A group without state has only such batches here. The transactions in a section are
+//! [merged](super::open_section) if that pays. If the log refuses them together, each run is proposed again on its own.
 //!
 //! A run that may replace entries is *measured* first: their sizes are read, so that the totals of the key stay exact.
 //! Its key is not due meanwhile. Nothing overtakes the first run of a key, so these sizes stay valid until it leaves.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
 use std::sync::Arc;
 
@@ -42,9 +43,8 @@ use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::entries::store_key;
 use tidings_types::layout::entry_change::replaced_entries;
 use tidings_types::layout::key_transactions::{
-    KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite, SettledEvent,
+    KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, RowWrite, SettledEvent,
 };
-use tidings_types::layout::merged_transaction::MergedTransaction;
 use tidings_types::layout::row::{MapTotals, Row, row_hash};
 use tidings_types::limits::{
     GROUP_ROWS_BYTES_MAX, KEY_BYTES_MAX, ROW_READ_ENTRIES_MAX, SECTION_BYTES_MAX,
@@ -53,14 +53,15 @@ use tidings_types::limits::{
 use tidings_types::offset::GroupEpoch;
 use tidings_types::ownership::Ownership;
 
+use crate::dispatcher::events::healthy_batch::{HealthyBatch, HealthyId};
 use crate::dispatcher::events::slots::{SlotId, Slots};
 use crate::dispatcher::events::tracked_events::{KeyId, LockId, Stage, TrackedId};
-use crate::dispatcher::keyed_state::merging::merge_keys;
+use crate::dispatcher::keyed_state::open_section::{BatchTransaction, OpenSection};
 use crate::dispatcher::keyed_state::state_capacity::StateCapacity;
 use crate::dispatcher::members::in_flight::MemberBatch;
 use crate::dispatcher::outcomes::outcome_queue::OutcomeQueue;
 use crate::dispatcher::outcomes::pending_proposals::{
-    LOST_PAUSE_MS, PendingProposal, Proposed, ProposedKey,
+    LOST_PAUSE_MS, Proposed, ProposedKey, ProposedSection,
 };
 use crate::dispatcher::scheduler::Scheduler;
 use crate::dispatcher::turn::TurnContext;
@@ -72,11 +73,6 @@ const SECTIONS_IN_FLIGHT_MAX: usize = 3;
 const LOST_PAUSE_MAX_MS: u64 = 160;
 /// The maximum size of the transactions in one section.
 const TRANSACTIONS_BYTES_MAX: usize = SECTION_BYTES_MAX - KEY_TRANSACTIONS_HEADER_BYTES;
-/// The size up to which a section is filled. Only a single transaction makes a section larger. The log is one queue, so
-/// every publisher waits for the sections that a group has in flight.
-const SECTION_BYTES_TARGET: usize = 96 << 10;
-/// The size of those sections together.
-pub(crate) const PROPOSED_BYTES_TARGET: usize = SECTIONS_IN_FLIGHT_MAX * SECTION_BYTES_TARGET;
 
 /// The outcomes and the edits of one group that are not committed.
 #[derive(Debug, Default)]
@@ -89,7 +85,10 @@ pub(crate) struct KeyCommits {
     unmeasured: VecDeque<Unmeasured>,
     /// The keys in the current read, in the order of their entries.
     measuring: Vec<Measuring>,
-    /// The size of all rows, entries and emitted events.
+    /// The healthy batches that wait for a section, oldest first.
+    batches: VecDeque<BatchTransaction>,
+    proposed_batches: BTreeMap<HealthyId, ProposedBatch>,
+    /// The size of the rows, entries and emitted events of the locked keys.
     n_bytes: usize,
     n_sections_in_flight: usize,
     /// The time before which nothing is proposed.
@@ -99,6 +98,14 @@ pub(crate) struct KeyCommits {
     pub(crate) capacity: StateCapacity,
     /// Present in a cell, whose log takes no edit of a moving key.
     pub(crate) ownership: Option<Arc<Ownership>>,
+}
+
+/// A healthy batch in a proposed section.
+#[derive(Debug)]
+struct ProposedBatch {
+    growth_bytes: u64,
+    /// Its keys, if it was taken apart. They get no verdict until the reply, because a key has one proposal at a time.
+    locks: BTreeSet<LockId>,
 }
 
 #[derive(Debug)]
@@ -198,7 +205,7 @@ impl KeyCommits {
                 + self.unmeasured.len()
                 + self.measuring.len()
                 + self.n_sections_in_flight
-                <= self.keys.len(),
+                <= self.keys.len() + self.proposed_batches.len(),
             "a locked key is due, is being measured, or is in one proposed section"
         );
         assert!(self.n_bytes == 0 || !self.is_empty(), "only locked keys take memory");
@@ -206,7 +213,7 @@ impl KeyCommits {
 
     /// When proposals that have to wait can be made.
     pub(crate) fn wake_ms(&self) -> Option<u64> {
-        (!self.due.is_empty()).then_some(self.propose_after_ms)
+        (!self.due.is_empty() || !self.batches.is_empty()).then_some(self.propose_after_ms)
     }
 
     /// The callers that wait for an edit.
@@ -325,15 +332,9 @@ impl KeyCommits {
     }
 
     /// Gives a key whose proposal has ended another verdict, with a row that is read again.
-    pub(crate) fn validate_again(&mut self, lock: LockId, scheduler: &mut Scheduler) {
+    fn validate_again(&mut self, lock: LockId, scheduler: &mut Scheduler) {
         scheduler.forget_row(self.get(lock).key);
         self.due.push_back(lock);
-    }
-
-    /// Withholds the verdicts of the keys that were locked last, because they are in a proposal already. The caller must
-    /// [validate them again](Self::validate_again) after its reply.
-    pub(crate) fn take_last_locked(&mut self, n_keys: usize) -> Vec<LockId> {
-        self.due.split_off(self.due.len() - n_keys).into()
     }
 }
 
@@ -529,31 +530,6 @@ fn timer_verdict(id: KeyId, cancelled: &CancelledTimer, scheduler: &Scheduler) -
     Verdict::Propose(transaction, Proposed::TimerRemoval)
 }
 
-/// A section that is being filled.
-#[derive(Default)]
-struct OpenSection {
-    transactions: Vec<KeyTransaction>,
-    keys: Vec<ProposedKey>,
-    n_bytes: usize,
-}
-
-impl OpenSection {
-    /// Whether the transaction fits into this section. Edits share no section with outcomes, because a full disk still
-    /// takes removals.
-    fn has_capacity_for(&self, transaction: &KeyTransaction) -> bool {
-        self.transactions.first().is_none_or(|first| {
-            self.n_bytes + transaction.uncompressed_bytes() <= SECTION_BYTES_TARGET
-                && first.events.is_empty() == transaction.events.is_empty()
-        })
-    }
-
-    fn add(&mut self, key: ProposedKey, transaction: KeyTransaction) {
-        self.n_bytes += transaction.uncompressed_bytes();
-        self.transactions.push(transaction);
-        self.keys.push(key);
-    }
-}
-
 /// The work that is left after [`KeyCommits::propose`].
 #[derive(Default)]
 pub(crate) struct Rest {
@@ -595,6 +571,37 @@ impl KeyCommits {
         scheduler.await_commit(id, Stage::Reported);
     }
 
+    /// Queues the transaction of a reported batch. Returns `false` instead if its keys need verdicts of their own.
+    pub(crate) fn add_batch(&mut self, batch: &HealthyBatch) -> bool {
+        let valid = BatchTransaction::of(batch);
+        let Some(transaction) = valid.filter(|it| self.capacity.allows_all(it.growth_bytes)) else {
+            return false;
+        };
+        self.capacity.proposed(transaction.growth_bytes);
+        self.batches.push_back(transaction);
+        true
+    }
+
+    /// Notes that a batch was taken apart, and that these events have their own outcomes now.
+    pub(crate) fn replace_batch(
+        &mut self,
+        id: HealthyId,
+        events: impl Iterator<Item = TrackedId>,
+        scheduler: &Scheduler,
+    ) {
+        if let Some(ProposedBatch { locks, .. }) = self.proposed_batches.get_mut(&id) {
+            locks.extend(events.filter_map(|id| scheduler.lock_of(scheduler.get(id).key)));
+            self.due.retain(|lock| !locks.contains(lock));
+        } else if let Some(idx) = self.batches.iter().position(|batch| batch.id == id) {
+            let batch = self.batches.remove(idx).expect("it was just found");
+            self.capacity.ended(batch.growth_bytes);
+        }
+    }
+
+    const fn may_propose(&self, now_ms: u64) -> bool {
+        self.n_sections_in_flight < SECTIONS_IN_FLIGHT_MAX && now_ms >= self.propose_after_ms
+    }
+
     /// Proposes the transactions that are valid.
     pub(crate) fn propose(
         &mut self,
@@ -605,8 +612,7 @@ impl KeyCommits {
         let mut section = OpenSection::default();
         let mut rest = Rest::default();
         let mut waiting = Vec::new();
-        while self.n_sections_in_flight < SECTIONS_IN_FLIGHT_MAX
-            && turn.now_ms >= self.propose_after_ms
+        while self.may_propose(turn.now_ms)
             && let Some(lock) = self.due.pop_front()
         {
             self.forget_settled(lock, scheduler);
@@ -621,7 +627,8 @@ impl KeyCommits {
                     if section.has_capacity_for(&transaction) =>
                 {
                     self.capacity.proposed(proposed.growth_bytes());
-                    section.add(ProposedKey { lock, proposed }, transaction);
+                    let may_merge = turn.may_merge && !self.get(lock).must_go_alone;
+                    section.add(ProposedKey { lock, proposed }, transaction, may_merge);
                     // This precedes the commit, so that a failover cannot separate the two.
                     if matches!(proposed, Proposed::Edit { .. })
                         && scheduler.is_key_in_flight(hash)
@@ -672,6 +679,19 @@ impl KeyCommits {
             self.due.push_front(lock);
         }
         self.due.extend(waiting);
+        while self.may_propose(turn.now_ms)
+            && let Some(batch) = self.batches.pop_front()
+        {
+            if section.has_capacity_for_batch(&batch) {
+                let growth_bytes = batch.growth_bytes;
+                let proposed = ProposedBatch { growth_bytes, locks: BTreeSet::new() };
+                self.proposed_batches.insert(batch.id, proposed);
+                section.add_batch(batch);
+            } else {
+                self.propose_section(mem::take(&mut section), outcome_queue.epoch(), turn);
+                self.batches.push_front(batch);
+            }
+        }
         self.propose_section(section, outcome_queue.epoch(), turn);
         rest
     }
@@ -745,19 +765,22 @@ impl KeyCommits {
         epoch: GroupEpoch,
         turn: &mut TurnContext<'_>,
     ) {
-        let OpenSection { transactions, keys, n_bytes } = section;
-        if keys.is_empty() {
-            return;
+        if !section.is_empty() {
+            self.n_sections_in_flight += 1;
+            section.propose(epoch, turn);
         }
-        let section = KeyTransactions { group: turn.group, epoch, transactions };
-        let may_merge = turn.may_merge
-            && n_bytes <= SECTION_BYTES_TARGET
-            && !keys.iter().any(|key| self.get(key.lock).must_go_alone);
-        let merged =
-            if may_merge { merge_keys(&section, turn.limits.merged_keys_min) } else { None };
-        let body = merged.as_ref().map_or_else(|| section.encode(), MergedTransaction::encode);
-        self.n_sections_in_flight += 1;
-        turn.propose(PendingProposal::Keys { epoch, keys, is_merged: merged.is_some() }, body);
+    }
+
+    /// Frees the place of a section that has its reply, and lets the keys of its batches get verdicts.
+    fn end_section(&mut self, section: &ProposedSection, scheduler: &mut Scheduler) {
+        self.n_sections_in_flight -= 1;
+        for id in &section.batches {
+            let batch = self.proposed_batches.remove(id).expect("it is in a proposed section");
+            self.capacity.ended(batch.growth_bytes);
+            for lock in batch.locks {
+                self.validate_again(lock, scheduler);
+            }
+        }
     }
 
     /// Notes that the log had no capacity for an ask of this key. That is no fault of its events, so they are delivered
@@ -775,15 +798,14 @@ impl KeyCommits {
     /// applied just before the change, which is harmless: its key has stayed locked.
     pub(crate) fn proposal_applied(
         &mut self,
-        epoch: GroupEpoch,
-        keys: Vec<ProposedKey>,
-        is_merged: bool,
+        section: ProposedSection,
         scheduler: &mut Scheduler,
         outcome_queue: &mut OutcomeQueue,
         turn: &mut TurnContext<'_>,
     ) {
-        self.n_sections_in_flight -= 1;
+        self.end_section(&section, scheduler);
         self.n_lost = 0;
+        let ProposedSection { epoch, keys, is_merged, .. } = section;
         let is_current = epoch == outcome_queue.epoch();
         for ProposedKey { lock, proposed } in keys {
             self.capacity.ended(proposed.growth_bytes());
@@ -830,14 +852,14 @@ impl KeyCommits {
     /// Takes the reply that a section was not proposed. Its keys are validated again after a pause.
     pub(crate) fn proposal_lost(
         &mut self,
-        keys: &[ProposedKey],
+        section: &ProposedSection,
         scheduler: &mut Scheduler,
         now_ms: u64,
     ) {
-        self.n_sections_in_flight -= 1;
+        self.end_section(section, scheduler);
         self.n_lost += 1;
         self.propose_after_ms = now_ms + LOST_PAUSE_MAX_MS.min(self.n_lost * LOST_PAUSE_MS);
-        for &ProposedKey { lock, proposed } in keys {
+        for &ProposedKey { lock, proposed } in &section.keys {
             self.capacity.ended(proposed.growth_bytes());
             self.validate_again(lock, scheduler);
         }

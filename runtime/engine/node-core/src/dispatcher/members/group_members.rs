@@ -291,15 +291,23 @@ impl GroupMembers {
         n_events
     }
 
-    /// The size of a batch that suits every member that takes events. `None` if there is no such member, or one of them
-    /// has a handler for whole batches.
-    pub(crate) fn common_batch_size(&self, sessions: &Sessions) -> Option<usize> {
+    /// The size of a batch that suits every member that takes events, if `n_available` events can be delivered. `None` if
+    /// there is no such member, or one of them has a handler for whole batches.
+    pub(crate) fn common_batch_size(
+        &self,
+        n_available: usize,
+        sessions: &Sessions,
+    ) -> Option<usize> {
         if self.declarations().any(|(_, declaration)| !declaration.batched.is_empty()) {
             return None;
         }
-        self.candidates(sessions)
-            .map(|candidate| self.get(candidate.member).speed.batch_size())
-            .min()
+        let n_each = n_available.checked_div(self.workers().sum())?;
+        let size = |member: &GroupMember| match member.declared_client {
+            // The workers of a client share one thread, so its batches wait for each other.
+            Some(_) => member.speed.batch_size(),
+            None => member.speed.backlog_size(n_each),
+        };
+        self.candidates(sessions).map(|candidate| size(self.get(candidate.member))).min()
     }
 
     /// Whether the group has members, but none of them takes events yet.

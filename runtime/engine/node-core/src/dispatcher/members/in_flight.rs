@@ -38,6 +38,12 @@ pub(crate) struct SentBatch {
     pub(crate) failed_keys: FailedKeys,
 }
 
+impl SentBatch {
+    fn unused_turn(&self) -> Option<AttemptKind> {
+        (self.had_turn && self.events.is_empty()).then_some(self.kind)
+    }
+}
+
 #[derive(Debug)]
 struct InFlightBatch {
     sent: SentBatch,
@@ -130,18 +136,30 @@ impl InFlightBatches {
         events.get_mut(id).position = Some(position);
     }
 
-    /// Notes that all events of a healthy batch have their outcomes.
-    pub(crate) fn report_healthy(&mut self, idx: usize) {
-        let sent = &mut self.get_mut(idx).sent;
-        sent.n_reported = sent.events.len();
-        self.end_reports(idx);
+    /// Applies the first report of a healthy batch, which matches its events. Returns its
+    /// [unused turn](Reported::unused_turn).
+    pub(crate) fn report_healthy(
+        &mut self,
+        idx: usize,
+        report: &BatchReport,
+    ) -> Option<AttemptKind> {
+        let InFlightBatch { sent, n_open, .. } = self.get_mut(idx);
+        *n_open -= report.n_returned as usize;
+        sent.events.truncate(*n_open);
+        sent.n_reported = report.outcomes.len();
+        let unused_turn = sent.unused_turn();
+        if report.is_last {
+            self.end_reports(idx);
+        }
+        self.mark_dirty(idx);
+        unused_turn
     }
 
-    /// Closes all positions of a healthy batch.
-    pub(crate) fn close_healthy(&mut self, idx: usize) {
+    /// Closes the first positions of a batch, whose events have stayed healthy.
+    pub(crate) fn close_healthy(&mut self, idx: usize, n_events: usize) {
         let batch = self.get_mut(idx);
-        batch.n_open = 0;
-        batch.unconfirmed = Positions::all(batch.sent.events.len());
+        batch.n_open -= n_events;
+        (0..n_events).for_each(|position| batch.unconfirmed.insert(position));
         self.mark_dirty(idx);
     }
 
@@ -263,7 +281,7 @@ impl InFlightBatches {
         };
         sent.n_reported = end;
         let returned = sent.events.drain(n_kept..).flatten().collect();
-        let unused_turn = (sent.had_turn && sent.events.is_empty()).then_some(sent.kind);
+        let unused_turn = sent.unused_turn();
         let untracked = (first..).zip(&ended).filter(|(_, id)| id.is_none());
         untracked.for_each(|(position, _)| unconfirmed.insert(position));
         if report.is_last {

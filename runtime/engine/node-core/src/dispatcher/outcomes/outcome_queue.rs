@@ -123,10 +123,17 @@ impl OutcomeQueue {
         for of_topic in events.chunk_by(|a, b| a.at.topic == b.at.topic) {
             let Some(first) = of_topic.first() else { continue };
             let acked = &mut self.pending_acks(first.at.topic).acked;
-            acked.is_urgent = true;
+            acked.has_healthy = true;
             for healthy in of_topic {
                 acked.add(healthy.at.offset, healthy.type_hash, healthy.settled().kind);
             }
+        }
+    }
+
+    /// Lets the queued acks of healthy batches wait for no other proposal.
+    pub(crate) fn hurry_healthy(&mut self) {
+        for PendingAcks { acked, .. } in self.acks.values_mut() {
+            acked.is_urgent = acked.has_healthy;
         }
     }
 
@@ -302,7 +309,8 @@ impl OutcomeQueue {
             return;
         }
         let is_due = if self.transactions.is_empty() {
-            self.n_acks_in_flight == 0 && now_ms >= self.gather_until_ms
+            self.acks.values().any(|pending| pending.acked.has_healthy)
+                || (self.n_acks_in_flight == 0 && now_ms >= self.gather_until_ms)
         } else {
             self.may_propose_transaction()
         };

@@ -37,14 +37,7 @@ pub(crate) struct PendingProposals {
 #[derive(Debug)]
 pub(crate) enum PendingProposal {
     Outcomes(PendingOutcomes),
-    /// Key transactions, or one transaction into which they were merged.
-    Keys {
-        epoch: GroupEpoch,
-        keys: Vec<ProposedKey>,
-        is_merged: bool,
-    },
-    /// The merged transaction of a healthy batch.
-    Healthy(ProposedBatch),
+    Keys(ProposedSection),
     /// Timers that fire.
     Timers,
     /// The acks of offsets without events.
@@ -60,7 +53,9 @@ pub(crate) struct AckedEvents {
     pub(crate) ignored: Vec<IgnoredEvent>,
     pub(crate) skipped: Vec<Offset>,
     pub(crate) handled_types: Vec<TypeHash>,
-    /// Whether later events of their keys may be waiting for the commit.
+    /// Whether some are of healthy batches, whose keys stay busy until the commit.
+    pub(crate) has_healthy: bool,
+    /// Whether workers may be waiting for those keys, or for room in the window.
     pub(crate) is_urgent: bool,
 }
 
@@ -77,13 +72,14 @@ impl AckedEvents {
         }
     }
 
-    /// Whether the log may delay them for the sake of other proposals. Many acks would fill the window meanwhile.
+    /// Whether the log may delay them for the sake of other proposals. Many acks of tracked events would fill the window meanwhile.
     pub(crate) const fn may_wait(&self) -> bool {
-        !self.is_urgent && self.offsets.len() < WAITING_ACKS_MAX
+        !self.is_urgent && (self.has_healthy || self.offsets.len() < WAITING_ACKS_MAX)
     }
 
     /// Moves all events out of `other`.
     pub(crate) fn append(&mut self, other: &mut Self) {
+        self.has_healthy |= other.has_healthy;
         self.is_urgent |= other.is_urgent;
         self.offsets.append(&mut other.offsets);
         self.ignored.append(&mut other.ignored);
@@ -113,14 +109,13 @@ pub(crate) enum PendingOutcomes {
     DeadLetter(PendingDeadLetter),
 }
 
-/// A healthy batch with a proposed transaction.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ProposedBatch {
-    pub(crate) id: HealthyId,
-    /// The size of the transaction.
-    pub(crate) n_bytes: usize,
-    /// The bytes by which it makes rows larger.
-    pub(crate) growth_bytes: u64,
+/// A section of key transactions, or one transaction into which they and those of healthy batches were merged.
+#[derive(Debug)]
+pub(crate) struct ProposedSection {
+    pub(crate) epoch: GroupEpoch,
+    pub(crate) keys: Vec<ProposedKey>,
+    pub(crate) batches: Vec<HealthyId>,
+    pub(crate) is_merged: bool,
 }
 
 /// A key with a proposed transaction.

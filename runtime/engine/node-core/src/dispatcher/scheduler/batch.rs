@@ -71,6 +71,11 @@ impl Scheduler {
         self.window.set_least(n_events_min, n_at_workers);
     }
 
+    /// The events that may be at members or uncommitted.
+    pub(crate) fn window_size(&self) -> usize {
+        self.window.n_events()
+    }
+
     /// Whether the limits of the author and of memory allow another batch.
     pub(crate) fn may_start_batch(&self) -> bool {
         self.events().n_delivered() < self.window.n_events()

@@ -12,7 +12,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use hashbrown::HashSet;
-use tidings_core::worker_batches::Successes;
+use tidings_core::worker_batches::{BatchReport, Successes};
 use tidings_types::id::TopicId;
 use tidings_types::limits::GROUP_IN_FLIGHT_EVENTS_MAX;
 use tidings_types::offset::{Offset, TopicOffset};
@@ -64,7 +64,7 @@ impl Healthy {
     }
 
     fn position(&self, id: HealthyId) -> Option<usize> {
-        self.batches.binary_search_by_key(&id, |batch| batch.id).ok()
+        self.batches.iter().position(|batch| batch.id == id)
     }
 }
 
@@ -78,7 +78,21 @@ pub(crate) struct TakenApart {
     pub(crate) successes: Successes,
 }
 
+/// The parts into which a report has split a batch, besides the returned events.
+#[derive(Debug)]
+pub(crate) struct ReportedParts {
+    pub(crate) succeeded: Option<HealthyId>,
+    /// The events that are still at their worker. The caller must take them apart.
+    pub(crate) running: Option<HealthyId>,
+    /// See [`Reported`](crate::dispatcher::members::in_flight::Reported).
+    pub(crate) unused_turn: Option<AttemptKind>,
+}
+
 impl Scheduler {
+    pub(crate) fn healthy_batch(&self, id: HealthyId) -> Option<&HealthyBatch> {
+        self.healthy_batches().find(|batch| batch.id == id)
+    }
+
     pub(crate) fn healthy_batches(&self) -> impl Iterator<Item = &HealthyBatch> {
         self.healthy.batches.iter()
     }
@@ -168,8 +182,7 @@ impl Scheduler {
         if batches.len() >= BATCHES_MAX {
             return None;
         }
-        self.healthy.last_id.0 += 1;
-        Some(HealthyBatch::new(self.healthy.last_id, size, self.turn.now_ms))
+        Some(HealthyBatch::new(self.healthy.last_id.advance(), size, self.turn.now_ms))
     }
 
     /// Whether an event needs nothing but a worker, unless a healthy batch has its key.
@@ -214,8 +227,11 @@ impl Scheduler {
 
     /// The oldest batch that waits only for a worker.
     pub(super) fn ready_healthy(&self) -> Option<&HealthyBatch> {
-        let ready = if self.rows.is_some() { HealthyStage::Ready } else { HealthyStage::Filling };
-        self.healthy_batches().find(|batch| batch.stage == ready)
+        self.healthy_batches().find(|batch| batch.stage == self.ready_stage())
+    }
+
+    const fn ready_stage(&self) -> HealthyStage {
+        if self.rows.is_some() { HealthyStage::Ready } else { HealthyStage::Filling }
     }
 
     /// The healthy batch that a member gets ahead of its next tracked first attempt.
@@ -238,7 +254,7 @@ impl Scheduler {
 
     /// The batch, if the limits of events in flight allow all of it.
     pub(crate) fn deliverable(&self, id: HealthyId) -> Option<&HealthyBatch> {
-        let batch = self.healthy.batches.get(self.healthy.position(id)?)?;
+        let batch = self.healthy_batch(id)?;
         let payloads = batch.payloads();
         let fits = self.events().n_delivered() + payloads.n_events <= GROUP_IN_FLIGHT_EVENTS_MAX
             && self.events().delivered_bytes() + payloads.n_bytes
@@ -249,7 +265,8 @@ impl Scheduler {
     /// Marks a healthy batch as in flight.
     pub(crate) fn add_healthy_batch(&mut self, id: HealthyId, sent: SentBatch) {
         let batch = MemberBatch { member: sent.member, batch: sent.id };
-        let sent = Sent { batch, idx: self.batches.add_healthy(sent, self.turn.now_ms) };
+        let sent =
+            Sent { batch, idx: self.batches.add_healthy(sent, self.turn.now_ms), position: 0 };
         let idx = self.healthy.position(id).expect("the caller has found it");
         let payloads = self.change_healthy(idx, |healthy| {
             healthy.stage = HealthyStage::InFlight;
@@ -271,30 +288,46 @@ impl Scheduler {
         Some(in_flight.find(|healthy| healthy.sent.is_some_and(|sent| sent.batch == batch))?.id)
     }
 
-    /// Takes the block of a last report. Returns the batch if all its events have succeeded.
-    pub(crate) fn succeed_healthy(
+    /// Takes a [plain report](HealthyBatch::is_plain_report). The returned events wait for a worker again.
+    pub(crate) fn report_healthy(
         &mut self,
         id: HealthyId,
-        successes: &Successes,
-    ) -> Option<&HealthyBatch> {
+        report: &BatchReport,
+    ) -> Option<ReportedParts> {
         let idx = self.healthy.position(id)?;
-        if !self.change_healthy(idx, |batch| batch.succeed(successes)) {
-            return None;
+        let batch = self.healthy.batches.get(idx).filter(|it| it.is_plain_report(report))?;
+        let sent = batch.sent?;
+        let n_kept = batch.events.len() - report.n_returned as usize;
+        let n_succeeded = report.outcomes.len();
+        if report.n_returned > 0 {
+            let (returned_idx, _) = self.split_healthy(idx, n_kept);
+            let stage = self.ready_stage();
+            self.change_healthy(returned_idx, |returned| {
+                returned.stage = stage;
+                returned.sent = None;
+            });
         }
-        let batch = self.healthy.batches.get_mut(idx)?;
-        let sent = batch.sent.expect("it was in flight");
-        let events = mem::take(&mut batch.events);
-        self.batches.report_healthy(sent.idx);
-        self.note_successes(sent.batch.member, &events);
-        let batch = self.healthy.batches.get_mut(idx)?;
-        batch.events = events;
-        Some(batch)
+        let running = (n_succeeded < n_kept).then(|| self.split_healthy(idx, n_succeeded).1);
+        if n_succeeded > 0 {
+            self.change_healthy(idx, |batch| batch.succeed(report.outcomes.successes()));
+            let events = mem::take(&mut self.healthy.batches.get_mut(idx)?.events);
+            self.note_successes(sent.batch.member, &events);
+            self.healthy.batches.get_mut(idx)?.events = events;
+        }
+        let unused_turn = self.batches.report_healthy(sent.idx, report);
+        Some(ReportedParts { succeeded: (n_succeeded > 0).then_some(id), running, unused_turn })
     }
 
-    /// Notes that the merged transaction of a reported batch is on its way to the log.
-    pub(crate) fn propose_healthy(&mut self, id: HealthyId) {
-        let idx = self.healthy.position(id).expect("the caller has found it");
-        self.change_healthy(idx, |batch| batch.stage = HealthyStage::Proposed);
+    /// Makes the events from `start` on a batch of their own, and returns its index and its ID.
+    fn split_healthy(&mut self, idx: usize, start: usize) -> (usize, HealthyId) {
+        if start == 0 {
+            return (idx, self.change_healthy(idx, |batch| batch.id));
+        }
+        let id = self.healthy.last_id.advance();
+        let rest = self.change_healthy(idx, |batch| batch.split_off(start, id));
+        self.table.events.add_healthy(rest.stage.counted(), rest.payloads());
+        self.healthy.batches.insert(idx + 1, rest);
+        (idx + 1, id)
     }
 
     /// Settles the healthy events in a range. A batch without outcomes is taken apart, and its events are settled like
@@ -319,7 +352,7 @@ impl Scheduler {
     fn end_healthy(&mut self, id: HealthyId) {
         let batch =
             self.remove_healthy(self.healthy.position(id).expect("the caller has found it"));
-        self.batches.close_healthy(batch.sent.expect("it has succeeded").idx);
+        self.batches.close_healthy(batch.sent.expect("it has succeeded").idx, batch.events.len());
         for healthy in &batch.events {
             self.release_key(healthy);
         }
@@ -339,7 +372,7 @@ impl Scheduler {
         let mut rows = if has_succeeded { Vec::new() } else { rows }.into_iter();
         let mut ids = Vec::with_capacity(events.len());
         for (position, healthy) in events.iter().enumerate() {
-            let position = sent.map(|sent| BatchPosition::new(sent.idx, position));
+            let position = sent.map(|sent| BatchPosition::new(sent.idx, sent.position + position));
             if has_succeeded && healthy.is_settled {
                 self.batches.close(position.expect("it has succeeded"));
                 ids.push(None);

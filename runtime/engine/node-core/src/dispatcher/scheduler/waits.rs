@@ -39,8 +39,10 @@ impl Scheduler {
 
     /// The event that a key has in a healthy batch. It is the first of its key.
     fn healthy_event_of(&self, key_hash: u64) -> Option<(TopicOffset, Stage, WaitCause)> {
-        let mut batches = self.healthy.is_busy(key_hash).then(|| self.healthy_batches())?;
-        let (first, stage) = batches.find_map(|batch| {
+        if !self.healthy.is_busy(key_hash) {
+            return None;
+        }
+        let (first, stage) = self.healthy_batches().find_map(|batch| {
             let healthy = batch.events.iter().find(|it| it.event.key_hash == key_hash)?;
             Some((healthy.at, batch.stage.counted()))
         })?;
