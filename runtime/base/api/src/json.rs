@@ -41,6 +41,9 @@ pub fn check_limits(json: &RawValue) -> Result<(), Undecodable> {
 /// Looks for many brackets or digits, a surrogate escape, or a long exponent. A match inside a string only costs time.
 #[allow(clippy::needless_bitwise_bool, reason = "only loops without branches are vectorized")]
 fn may_exceed_limits(json: &[u8]) -> bool {
+    if json.len() > 2 * DEPTH_MAX && count_opening_brackets(json) > DEPTH_MAX {
+        return true;
+    }
     let from = |start| json.get(start..).unwrap_or_default();
     let mut may_have_exponent = false;
     let mut has_surrogate = false;
@@ -54,7 +57,6 @@ fn may_exceed_limits(json: &[u8]) -> bool {
     has_surrogate
         || (may_have_exponent && has_long_exponent(json))
         || chunks.any(|chunk| chunk.iter().all(u8::is_ascii_digit))
-        || (json.len() > 2 * DEPTH_MAX && count_opening_brackets(json) > DEPTH_MAX)
 }
 
 /// Whether an `e` and at least three digits end a value. In a hexadecimal ID, more of the string follows them.

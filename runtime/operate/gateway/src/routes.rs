@@ -178,7 +178,7 @@ pub(crate) struct DirectCall {
 }
 
 impl DirectCall {
-    /// The call for a publish, a lease, a report or a step. Other requests need the router.
+    /// The call for a publish, a lease, a report, a step or a read of entries. Other requests need the router.
     pub(crate) fn of(matched: Matched, path: &str) -> Option<Self> {
         let route = matched.route?;
         let param = match route {
@@ -187,6 +187,7 @@ impl DirectCall {
             | Route::Report
             | Route::OpenSteps
             | Route::RecordStep
+            | Route::ReadEntries
             | Route::ReadActivation => "{service}",
             _ => return None,
         };

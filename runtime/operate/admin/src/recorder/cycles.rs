@@ -78,7 +78,11 @@ impl Cycles {
     }
 
     fn note_events(&mut self, records: &Records, now: Duration) {
-        records.events().flatten().for_each(|event| self.note(&event.as_new(), now));
+        for event in records.events().flatten() {
+            if headers::find(event.headers(), ROUNDS).is_some() {
+                self.note(&event.as_new(), now);
+            }
+        }
     }
 
     pub(crate) fn forget(&mut self, is_erased: impl Fn(u64) -> bool) {
