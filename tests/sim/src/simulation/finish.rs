@@ -34,9 +34,11 @@ impl Simulation {
             self.forget_unhandled_type();
         }
         let unfinished = if self.may_fork { self.unsettled_fork() } else { self.unfinished() };
-        // At the lowest rate limit, the backlog of a busy run takes longer than any recovery.
-        let has_rate_limit = self.plan.workload.limit.rate.is_some();
-        let drain_us = if has_rate_limit { 2 * DRAIN_US } else { DRAIN_US };
+        // At the lowest rate limit, or with memory for one event at a time, the backlog of a busy run takes longer than
+        // any recovery.
+        let workload = &self.plan.workload;
+        let is_slowed = workload.limit.rate.is_some() || workload.payload_bytes == 1;
+        let drain_us = if is_slowed { 2 * DRAIN_US } else { DRAIN_US };
         // After a shortage, the work is finished twice: before and after the disks get their space back.
         let drain_us = if self.plan.shortage.is_some() { 2 * drain_us } else { drain_us };
         let drain_us = drain_us + if is_closing { CLOSING_US } else { 0 };
