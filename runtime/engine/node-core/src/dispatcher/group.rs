@@ -151,10 +151,10 @@ impl GroupDispatcher {
         if must_scan {
             self.scan_reported(turn);
         }
-        let gather_until_ms = self.gather_outcomes(turn);
+        let gather_until_ms = self.gathers_until_ms(turn);
         let rest = match gather_until_ms {
             Some(_) => Rest::default(),
-            None => self.commits.propose(&mut self.scheduler, &mut self.outcome_queue, turn),
+            None => self.end_gathering(turn),
         };
         if !rest.interrupted.is_empty() {
             let is_selected = |id| {
@@ -163,7 +163,7 @@ impl GroupDispatcher {
             };
             self.interrupt(is_selected, turn);
         }
-        for (id, mut result) in rest.failures {
+        for (id, mut result) in rest.results {
             self.apply_result(id, &mut result, turn);
         }
 
@@ -240,7 +240,6 @@ impl GroupDispatcher {
         self.scheduler.check_invariants();
         self.outcome_queue.check_invariants();
         self.commits.check_invariants();
-        assert!(self.is_stateful() || self.commits.is_empty(), "only a stateful group locks keys");
         assert!(
             self.scheduler.events().count(Stage::Reported) == 0 || !self.commits.is_empty(),
             "the key of a reported event is locked"

@@ -108,10 +108,10 @@ fn a_lost_merged_transaction_returns_as_single_ones_without_new_attempts() {
 }
 
 #[test]
-fn a_batch_that_is_taken_apart_before_its_commit_emits_each_event_once() {
+fn a_batch_that_is_taken_apart_before_its_commit_is_not_proposed_again() {
     let (mut world, group, n_earlier) = world_with_proposal();
     world.pass(1_000);
-    assert_eq!(proposed_kinds(&world).len(), 1 + KEYS.len());
+    assert_eq!(proposed_kinds(&world), [SectionKind::MergedTransaction]);
     world.finish();
     assert_eq!(n_started(&world, group), n_earlier + KEYS.len());
     assert_eq!(world.emitted_ids().len(), n_earlier + KEYS.len());
@@ -142,15 +142,4 @@ fn operators_see_that_a_key_waits_for_the_commit_of_its_batch() {
     assert_eq!(wait_of(0), EventWait::Own(WaitCause::Commit));
     let behind = EventWait::BehindWaiting { first: at(0), cause: WaitCause::Commit };
     assert_eq!(wait_of(KEYS.len()), behind);
-}
-
-#[test]
-fn the_refused_copies_of_one_batch_leave_the_next_batch_whole() {
-    let (mut world, group, _) = world_with_proposal();
-    world.pass(1_000);
-    deliver(&mut world, &["x", "y"]);
-    world.work_and_report(group, WORKER);
-    world.apply_proposals(1 + KEYS.len());
-    assert_eq!(proposed_kinds(&world), [SectionKind::MergedTransaction]);
-    world.finish();
 }

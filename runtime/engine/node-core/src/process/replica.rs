@@ -132,6 +132,10 @@ impl<R> NodeProcess<R> {
     ) {
         let requester = match proposer(token) {
             Proposer::Producer => Some(Requester::Batch(self.node(), token)),
+            // Otherwise the dispatcher could propose the outcome of a later event of the same key first.
+            Proposer::Dispatcher if refused.is_some() => {
+                return self.delivery.work.push_front(Work::ProposalLost(token));
+            }
             Proposer::Dispatcher => return self.delivery.work.push_back(Work::ProposalLost(token)),
             Proposer::Request => self.requests.take(token),
         };

@@ -136,8 +136,6 @@ impl GroupDispatcher {
         match *effect {
             Effect::Settled { topic, range, dead, .. } => !dead || is_tracked(topic, range.start),
             Effect::Failed { topic, offset, .. } => is_tracked(topic, offset),
-            // This follows a batch that was taken apart before its commit, and must not do the same to the next one.
-            Effect::OutcomeRefused { why, .. } => why == OutcomeRefused::AlreadySettled,
             _ => false,
         }
     }

@@ -2,13 +2,14 @@
 //!
 //! Only the common case is handled here. In any other, the batch is taken apart, and the rules for tracked events apply.
 
-use tidings_core::worker_batches::{BatchReport, Delivery};
+use tidings_core::worker_batches::{BatchReport, Delivery, Outcome};
 use tidings_types::limits::OUTCOMES_DELAY_MAX;
 use tidings_types::seam::millis;
 
 use crate::dispatcher::events::healthy_batch::{HealthyBatch, HealthyId, HealthyStage};
 use crate::dispatcher::events::tracked_events::Stage;
 use crate::dispatcher::group::GroupDispatcher;
+use crate::dispatcher::keyed_state::key_commits::Rest;
 use crate::dispatcher::members::event_types::MemberIdx;
 use crate::dispatcher::members::in_flight::MemberBatch;
 use crate::dispatcher::scheduler::{ReportedParts, TakenApart};
@@ -21,6 +22,8 @@ const OVERSIZE_FACTOR_MAX: usize = 4;
 /// The reports with exceptions in a row after which the scan tracks all events for [`EXCEPTIONS_PAUSE_MS`].
 const EXCEPTIONAL_REPORTS_MAX: usize = 8;
 const EXCEPTIONS_PAUSE_MS: u64 = 1_000;
+/// The run that shows a key to be so busy that each wait for a commit lowers its rate.
+const BUSY_RUN_EVENTS: u32 = 8;
 
 /// The outcomes that wait for those of the healthy batches in flight. Each log entry costs every node a sync and messages,
 /// which is as much as the delivery of a hundred events.
@@ -32,21 +35,35 @@ pub(super) struct Gathering {
     until_ms: u64,
 }
 
+impl Gathering {
+    pub(super) fn end_for_busy_key(&mut self, outcomes: &[Outcome]) {
+        let mut runs = outcomes.iter().filter_map(|outcome| outcome.change.as_deref());
+        if runs.any(|run| run.n_events >= BUSY_RUN_EVENTS) {
+            self.until_ms = 0;
+        }
+    }
+}
+
 impl GroupDispatcher {
     /// The time until which outcomes are gathered; `None` if they are proposed in this turn.
-    pub(super) fn gather_outcomes(&mut self, turn: &TurnContext<'_>) -> Option<u64> {
+    pub(super) fn gathers_until_ms(&self, turn: &TurnContext<'_>) -> Option<u64> {
         let Gathering { n_events, until_ms } = self.gathering;
-        let quarter = self.scheduler.window_size() / 4;
-        let has_in_flight = self.scheduler.healthy_in_flight().next().is_some();
-        if has_in_flight && turn.now_ms < until_ms && n_events < quarter {
-            return Some(until_ms);
+        let may_wait = turn.now_ms < until_ms && n_events < self.scheduler.window_size() / 4;
+        (may_wait && self.scheduler.healthy_in_flight().next().is_some()).then_some(until_ms)
+    }
+
+    /// Proposes the gathered transactions. The next ones gather once none of these is left.
+    pub(super) fn end_gathering(&mut self, turn: &mut TurnContext<'_>) -> Rest {
+        let Self { scheduler, outcome_queue, commits, .. } = self;
+        if scheduler.healthy_in_flight().next().is_none()
+            || scheduler.events().count(Stage::Done) >= scheduler.window_size() / 4 * 3
+        {
+            outcome_queue.hurry_healthy();
         }
-        if !has_in_flight || self.scheduler.events().count(Stage::Done) >= 3 * quarter {
-            self.outcome_queue.hurry_healthy();
-        }
-        self.gathering =
-            Gathering { n_events: 0, until_ms: turn.now_ms + millis(OUTCOMES_DELAY_MAX) };
-        None
+        let rest = commits.propose(scheduler, outcome_queue, turn);
+        let wait_ms = if commits.has_unproposed() { 0 } else { millis(OUTCOMES_DELAY_MAX) };
+        self.gathering = Gathering { n_events: 0, until_ms: turn.now_ms + wait_ms };
+        rest
     }
 
     /// The size of new healthy batches; `None` if the group's events must be tracked.
@@ -159,9 +176,12 @@ impl GroupDispatcher {
             }
             return;
         }
-        // Without state, a second proposal is harmless: the log refuses it if it has applied the first.
+        let is_proposed = self.commits.is_proposed(id);
         for (id, mut outcome) in ids.iter().zip(successes.outcomes()) {
-            if let &Some(id) = id {
+            let &Some(id) = id else { continue };
+            if is_proposed {
+                self.commits.add_outcome(id, sent.batch, &mut outcome, &mut self.scheduler);
+            } else {
                 self.take_outcome(id, sent.batch, &mut outcome, turn);
             }
         }

@@ -44,6 +44,7 @@ impl GroupDispatcher {
         let Some(Reported { ended, returned, unused_turn }) = reported else { return Ok(()) };
         self.note_report(member_idx, &report, unused_turn);
         let mut outcomes = report.outcomes.into_vec();
+        self.gathering.end_for_busy_key(&outcomes);
         for (id, outcome) in ended.into_iter().zip(&mut outcomes) {
             if let Some(id) = id {
                 // The later events of its key have seen a row that will never be committed.

@@ -20,8 +20,10 @@
 //! not committed.
 //!
 //! A [healthy batch](crate::dispatcher::events::healthy_batch) is validated as a whole, and shares the sections of the
-//! keys. A group without state has only such batches here. The transactions in a section are
-//! [merged](super::open_section) if that pays. If the log refuses them together, each run is proposed again on its own.
+//! keys. If it is taken apart while it is proposed, its keys are locked until the reply, even in a group without state.
+//!
+//! The transactions in a section are [merged](super::open_section) if that pays. If the log refuses them together, each
+//! run is proposed again on its own.
 //!
 //! A run that may replace entries is *measured* first: their sizes are read, so that the totals of the key stay exact.
 //! Its key is not due meanwhile. Nothing overtakes the first run of a key, so these sizes stay valid until it leaves.
@@ -167,8 +169,8 @@ enum Verdict {
     NeedsSizes(Vec<MapTotals>),
     /// The scan has not reached its events, or the rest of its run is on its way.
     Wait,
-    /// The first result is a failure, which needs no row.
-    Failure,
+    /// The first result needs no row: it is a failure, or its group has no state.
+    Apply,
     /// The first results do not count.
     Redeliver {
         n_events: usize,
@@ -209,6 +211,16 @@ impl KeyCommits {
             "a locked key is due, is being measured, or is in one proposed section"
         );
         assert!(self.n_bytes == 0 || !self.is_empty(), "only locked keys take memory");
+    }
+
+    /// Whether some keys or batches wait for anything but a reply of the log.
+    pub(crate) fn has_unproposed(&self) -> bool {
+        !(self.due.is_empty() && self.batches.is_empty())
+            || !(self.unmeasured.is_empty() && self.measuring.is_empty())
+    }
+
+    pub(crate) fn is_proposed(&self, batch: HealthyId) -> bool {
+        self.proposed_batches.contains_key(&batch)
     }
 
     /// When proposals that have to wait can be made.
@@ -383,6 +395,9 @@ impl HeldKey {
                 (None, None) => Verdict::Unlock,
             };
         };
+        if !scheduler.has_rows() {
+            return Verdict::Apply;
+        }
         // A cancelled event leaves a hole among the positions, and the row after it has its change.
         let is_of_run = |&(position, held): &(usize, &HeldResult)| {
             held.batch == first.batch && held.position == position && held.result.is_success()
@@ -406,7 +421,7 @@ impl HeldKey {
             return Verdict::Redeliver { n_events };
         }
         if n_successes == 0 {
-            return Verdict::Failure;
+            return Verdict::Apply;
         }
         let change = run.clone().next_back().and_then(|held| held.change.as_deref());
         let Some(change) = change.filter(|change| change.n_events as usize == n_events) else {
@@ -535,8 +550,8 @@ fn timer_verdict(id: KeyId, cancelled: &CancelledTimer, scheduler: &Scheduler) -
 pub(crate) struct Rest {
     /// The keys whose rows must be read, with their hashes.
     pub(crate) unread: Vec<(u64, Bytes)>,
-    /// The failures whose events are the next ones of their keys now. They count like any failure.
-    pub(crate) failures: Vec<(TrackedId, DeliveryResult)>,
+    /// The results without a row whose events are the next ones of their keys now. They count as without state.
+    pub(crate) results: Vec<(TrackedId, DeliveryResult)>,
     /// The keys with newly [interrupted](KeyCommits::has_interrupted) events.
     pub(crate) interrupted: Vec<u64>,
 }
@@ -658,9 +673,9 @@ impl KeyCommits {
                 Verdict::Propose(..) => {
                     self.propose_section(mem::take(&mut section), outcome_queue.epoch(), turn);
                 }
-                Verdict::Failure => {
+                Verdict::Apply => {
                     let HeldResult { id, result, .. } = self.take_result(lock);
-                    rest.failures.push((id, result));
+                    rest.results.push((id, result));
                 }
                 Verdict::Redeliver { n_events } => {
                     (0..n_events).for_each(|_| scheduler.requeue(self.take_result(lock).id));
@@ -682,7 +697,10 @@ impl KeyCommits {
         while self.may_propose(turn.now_ms)
             && let Some(batch) = self.batches.pop_front()
         {
-            if section.has_capacity_for_batch(&batch) {
+            if scheduler.healthy_batch(batch.id).is_none() {
+                // Something else has settled its events.
+                self.capacity.ended(batch.growth_bytes);
+            } else if section.has_capacity_for_batch(&batch) {
                 let growth_bytes = batch.growth_bytes;
                 let proposed = ProposedBatch { growth_bytes, locks: BTreeSet::new() };
                 self.proposed_batches.insert(batch.id, proposed);

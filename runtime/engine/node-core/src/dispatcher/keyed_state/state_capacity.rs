@@ -10,7 +10,7 @@ const OFFER_INTERVAL_MS: u64 = 250;
 pub(crate) struct StateCapacity {
     /// The capacity beside the applied state. `None`: there is no limit.
     n_bytes: Option<u64>,
-    /// The growth of the transactions that are proposed.
+    /// The growth of the transactions that are proposed, or wait for a section.
     proposed_bytes: u64,
     /// The monotonic time before which no capacity is offered.
     offer_after_ms: u64,
@@ -40,7 +40,7 @@ impl StateCapacity {
         self.proposed_bytes += growth_bytes;
     }
 
-    /// Notes that a proposed transaction was applied or lost.
+    /// Notes that such a transaction was applied, lost or dropped.
     pub(crate) const fn ended(&mut self, growth_bytes: u64) {
         self.proposed_bytes -= growth_bytes;
     }

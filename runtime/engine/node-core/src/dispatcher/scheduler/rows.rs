@@ -70,6 +70,10 @@ impl Scheduler {
         self.rows.get_or_insert_default();
     }
 
+    pub(crate) const fn has_rows(&self) -> bool {
+        self.rows.is_some()
+    }
+
     /// The committed row of a key with these bytes, if it is loaded.
     pub(crate) fn row(&self, key: KeyId, key_bytes: &[u8]) -> Option<&Bytes> {
         let loaded = self.rows.as_ref()?.loaded.get(self.table.key(key).row?.idx())?;
