@@ -146,16 +146,14 @@ impl HeldMemory {
 }
 
 /// The error for a body that exceeds its limit. A body may exceed the size of its events only to leave room for their
-/// encoding. So the error names the limit of the events, which is the limit that the sender has to keep.
+/// encoding. So the error also names the limit of the events, which the sender has to keep as well.
 fn too_large(n_bytes: u64, bytes_max: usize) -> Problem {
-    let detail = if bytes_max > EVENT_BYTES_MAX {
-        format!(
-            "body of {n_bytes} bytes or more is too large: an event, a batch, or the events of one \
-             handler call may take {EVENT_BYTES_MAX} bytes"
-        )
-    } else {
-        format!("body of {n_bytes} bytes or more exceeds {bytes_max} bytes")
-    };
+    let mut detail = format!("body of {n_bytes} bytes or more exceeds {bytes_max} bytes");
+    if bytes_max > EVENT_BYTES_MAX {
+        detail += &format!(
+            "; an event, a batch, or the events of one handler call may take {EVENT_BYTES_MAX} bytes"
+        );
+    }
     Problem::new(error_codes::BODY_TOO_LARGE, detail)
 }
 

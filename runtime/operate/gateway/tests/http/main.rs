@@ -195,7 +195,9 @@ fn bodies_are_bounded() {
     stream.write_all(head("content-length: 1073741824").as_bytes()).unwrap();
     let answer = Answer::read(&mut stream);
     assert_eq!((answer.status, &*answer.code()), (413, "T0205"));
-    assert!(answer.text().contains("may take 1048576 bytes"), "{}", answer.text());
+    for limit in ["exceeds 3145728 bytes", "may take 1048576 bytes"] {
+        assert!(answer.text().contains(limit), "{}", answer.text());
+    }
 
     // The length is not declared, and the client sends the whole body before it reads the response.
     let mut stream = served.connect();
