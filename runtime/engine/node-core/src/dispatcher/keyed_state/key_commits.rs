@@ -215,8 +215,7 @@ impl KeyCommits {
 
     /// Whether some keys or batches wait for anything but a reply of the log.
     pub(crate) fn has_unproposed(&self) -> bool {
-        !(self.due.is_empty() && self.batches.is_empty())
-            || !(self.unmeasured.is_empty() && self.measuring.is_empty())
+        self.due.len() + self.batches.len() + self.unmeasured.len() + self.measuring.len() > 0
     }
 
     pub(crate) fn is_proposed(&self, batch: HealthyId) -> bool {
