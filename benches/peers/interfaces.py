@@ -9,6 +9,7 @@ all. It then prints its tally: the operations, and the sum of the cents that the
 
 import argparse
 import json
+import os
 import random
 import subprocess
 import sys
@@ -331,12 +332,11 @@ FEATURES: dict[str, type[Feature]] = {load.__name__.lower(): load for load in LO
 
 
 def parse_options() -> Options:
-    def absolute(path: str) -> Path:
-        return Path(path).resolve()
-
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("tidings", type=absolute, help="a release build of the command")
-    parser.add_argument("rust", type=absolute, help="a release build of benches/interfaces.rs")
+    parser.add_argument("tidings", type=os.path.abspath, help="a release build of the command")
+    parser.add_argument(
+        "rust", type=os.path.abspath, help="a release build of benches/interfaces.rs"
+    )
     parser.add_argument("--only", nargs="+", choices=[*FEATURES, *SIZES, *INTERFACES], default=[])
     parser.add_argument("--seconds", type=float, default=1, help="of each measured round")
     parser.add_argument("--quick", action="store_const", dest="seconds", const=0.05)

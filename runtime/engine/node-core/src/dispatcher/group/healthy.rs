@@ -17,16 +17,16 @@ use crate::dispatcher::turn::TurnContext;
 
 /// The age at which a batch is taken apart. Its events then stop sharing their sections, and operators see why each waits.
 const AGE_MAX_MS: u64 = 500;
-/// How many times as large as a member's largest batches a healthy one may be. The times of handlers vary on a busy machine.
+/// The factor by which a healthy batch may exceed a member's largest batch size. Handler times vary on a busy machine.
 const OVERSIZE_FACTOR_MAX: usize = 4;
 /// The reports with exceptions in a row after which the scan tracks all events for [`EXCEPTIONS_PAUSE_MS`].
 const EXCEPTIONAL_REPORTS_MAX: usize = 8;
 const EXCEPTIONS_PAUSE_MS: u64 = 1_000;
-/// The run that shows a key to be so busy that each wait for a commit lowers its rate.
+/// A key with this many events in one batch is hot: each wait for a commit lowers its throughput.
 const BUSY_RUN_EVENTS: u32 = 8;
 
-/// The outcomes that wait for those of the healthy batches in flight. Each log entry costs every node a sync and messages,
-/// which is as much as the delivery of a hundred events.
+/// Delays outcomes while healthy batches are in flight, so that they share a log entry. An entry's syncs and messages cost
+/// as much as delivering a hundred events.
 #[derive(Debug, Default)]
 pub(super) struct Gathering {
     /// The healthy events that have succeeded since outcomes were last proposed.
@@ -73,11 +73,12 @@ impl GroupDispatcher {
 
     /// The batch size that suits all members; `None` if none of them may get a healthy batch.
     fn common_size(&self, may_deliver: bool, turn: &TurnContext<'_>) -> Option<usize> {
-        let is_allowed = may_deliver && turn.may_merge && self.scheduler.are_gates_open();
+        if !may_deliver || !turn.may_merge || !self.scheduler.are_gates_open() {
+            return None;
+        }
         // The other half of the window is for the events whose commits are under way.
         let n_available = self.scan.n_unread().min(self.scheduler.window_size() as u64 / 2);
-        let size = || self.members.common_batch_size(n_available as usize, turn.sessions);
-        is_allowed.then(size).flatten()
+        self.members.common_batch_size(n_available as usize, turn.sessions)
     }
 
     /// Takes apart the batches that are too old, and also the waiting ones unless they may still be delivered.
@@ -139,7 +140,9 @@ impl GroupDispatcher {
                 self.take_apart(id, turn);
             }
         }
-        self.take_apart_each(running.as_slice(), turn);
+        if let Some(running) = running {
+            self.take_apart(running, turn);
+        }
         true
     }
 

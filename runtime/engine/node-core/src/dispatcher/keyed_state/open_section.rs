@@ -86,7 +86,7 @@ pub(super) struct OpenSection {
     batches: Vec<BatchTransaction>,
     n_bytes: usize,
     /// Whether the transaction of some key cannot be merged.
-    has_single: bool,
+    is_unmergeable: bool,
 }
 
 impl OpenSection {
@@ -106,7 +106,7 @@ impl OpenSection {
     /// Adds the transaction of a key. These precede all batches.
     pub(super) fn add(&mut self, key: ProposedKey, transaction: KeyTransaction, may_merge: bool) {
         self.n_bytes += transaction.uncompressed_bytes();
-        self.has_single |=
+        self.is_unmergeable |=
             !may_merge || !can_be_merged(&transaction) || self.n_bytes > SECTION_BYTES_TARGET;
         self.transactions.push(transaction);
         self.keys.push(key);
@@ -114,7 +114,7 @@ impl OpenSection {
 
     pub(super) const fn has_capacity_for_batch(&self, batch: &BatchTransaction) -> bool {
         self.is_empty()
-            || (!self.has_single && self.n_bytes + batch.n_bytes <= SECTION_BYTES_TARGET)
+            || (!self.is_unmergeable && self.n_bytes + batch.n_bytes <= SECTION_BYTES_TARGET)
     }
 
     pub(super) fn add_batch(&mut self, batch: BatchTransaction) {
@@ -123,15 +123,20 @@ impl OpenSection {
     }
 
     pub(super) fn propose(self, epoch: GroupEpoch, turn: &mut TurnContext<'_>) {
-        let Self { transactions, keys, batches, has_single, .. } = self;
+        let Self { transactions, keys, batches, is_unmergeable, .. } = self;
         let group = turn.group;
         let joinable = transactions.iter().filter(|it| common_topic(&it.emitted).is_some());
-        let is_merged =
-            !batches.is_empty() || (!has_single && joinable.count() >= turn.limits.merged_keys_min);
+        let is_merged = !batches.is_empty()
+            || (!is_unmergeable && joinable.count() >= turn.limits.merged_keys_min);
         let ids = batches.iter().map(|batch| batch.id).collect();
         let body = if is_merged {
-            let (events, writes, emitted) = Default::default();
-            let mut merged = MergedTransaction { group, epoch, events, writes, emitted };
+            let mut merged = MergedTransaction {
+                group,
+                epoch,
+                events: Vec::new(),
+                writes: Vec::new(),
+                emitted: Vec::new(),
+            };
             merge_keys(&mut merged, transactions);
             for mut batch in batches {
                 merged.events.append(&mut batch.events);

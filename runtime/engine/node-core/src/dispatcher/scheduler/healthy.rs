@@ -66,6 +66,10 @@ impl Healthy {
     fn position(&self, id: HealthyId) -> Option<usize> {
         self.batches.iter().position(|batch| batch.id == id)
     }
+
+    fn at(&mut self, idx: usize) -> &mut HealthyBatch {
+        self.batches.get_mut(idx).expect("the caller has found it")
+    }
 }
 
 /// A batch that was taken apart. If it was delivered, its events are in flight now.
@@ -231,7 +235,7 @@ impl Scheduler {
     }
 
     const fn ready_stage(&self) -> HealthyStage {
-        if self.rows.is_some() { HealthyStage::Ready } else { HealthyStage::Filling }
+        if self.has_rows() { HealthyStage::Ready } else { HealthyStage::Filling }
     }
 
     /// The healthy batch that a member gets ahead of its next tracked first attempt.
@@ -295,39 +299,46 @@ impl Scheduler {
         report: &BatchReport,
     ) -> Option<ReportedParts> {
         let idx = self.healthy.position(id)?;
-        let batch = self.healthy.batches.get(idx).filter(|it| it.is_plain_report(report))?;
+        let batch = self.healthy.batches.get(idx)?;
         let sent = batch.sent?;
+        if !batch.is_plain_report(report) {
+            return None;
+        }
         let n_kept = batch.events.len() - report.n_returned as usize;
         let n_succeeded = report.outcomes.len();
         if report.n_returned > 0 {
-            let (returned_idx, _) = self.split_healthy(idx, n_kept);
+            let returned_idx = self.split_healthy(idx, n_kept);
             let stage = self.ready_stage();
             self.change_healthy(returned_idx, |returned| {
                 returned.stage = stage;
                 returned.sent = None;
             });
         }
-        let running = (n_succeeded < n_kept).then(|| self.split_healthy(idx, n_succeeded).1);
+        let mut running = None;
+        if n_succeeded < n_kept {
+            let running_idx = self.split_healthy(idx, n_succeeded);
+            running = Some(self.healthy.at(running_idx).id);
+        }
         if n_succeeded > 0 {
             self.change_healthy(idx, |batch| batch.succeed(report.outcomes.successes()));
-            let events = mem::take(&mut self.healthy.batches.get_mut(idx)?.events);
+            let events = mem::take(&mut self.healthy.at(idx).events);
             self.note_successes(sent.batch.member, &events);
-            self.healthy.batches.get_mut(idx)?.events = events;
+            self.healthy.at(idx).events = events;
         }
         let unused_turn = self.batches.report_healthy(sent.idx, report);
         Some(ReportedParts { succeeded: (n_succeeded > 0).then_some(id), running, unused_turn })
     }
 
-    /// Makes the events from `start` on a batch of their own, and returns its index and its ID.
-    fn split_healthy(&mut self, idx: usize, start: usize) -> (usize, HealthyId) {
+    /// Makes the events from `start` on a batch of their own, and returns its index.
+    fn split_healthy(&mut self, idx: usize, start: usize) -> usize {
         if start == 0 {
-            return (idx, self.change_healthy(idx, |batch| batch.id));
+            return idx;
         }
         let id = self.healthy.last_id.advance();
         let rest = self.change_healthy(idx, |batch| batch.split_off(start, id));
         self.table.events.add_healthy(rest.stage.counted(), rest.payloads());
         self.healthy.batches.insert(idx + 1, rest);
-        (idx + 1, id)
+        idx + 1
     }
 
     /// Settles the healthy events in a range. A batch without outcomes is taken apart, and its events are settled like
@@ -403,7 +414,7 @@ impl Scheduler {
 
     /// Changes a batch, and keeps the counts of events and bytes.
     fn change_healthy<T>(&mut self, idx: usize, change: impl FnOnce(&mut HealthyBatch) -> T) -> T {
-        let batch = self.healthy.batches.get_mut(idx).expect("the caller has found it");
+        let batch = self.healthy.at(idx);
         self.table.events.remove_healthy(batch.stage.counted(), batch.payloads());
         let result = change(batch);
         self.table.events.add_healthy(batch.stage.counted(), batch.payloads());
