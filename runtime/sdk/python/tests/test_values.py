@@ -249,6 +249,23 @@ def test_an_unknown_field_ends_with_its_object() -> None:
     assert state_type_of(list[Animal]).decode(1, b'[{"name":"","age":null}]') == [Animal()]
 
 
+def test_a_state_that_its_type_has_written_is_loaded_without_an_encoding() -> None:
+    encoded = []
+    sums = state_type_of(list[Annotated[int, PlainSerializer(lambda n: encoded.append(n) or n)]], 2)
+    stored = sums.encode([7], None)
+    assert sums.load(2, stored) == Loaded([7], stored)
+    assert encoded == [7]
+    sums.load(1, stored)
+    sums.load(2, b"[8]")
+    assert encoded == [7, 7, 8]
+
+
+def test_a_written_text_with_an_unknown_field_keeps_it_at_the_next_load() -> None:
+    animal = state_type_of(Animal)
+    stored = animal.encode(Animal(name="Bo"), animal.load(1, b'{"name":"","age":1}').unknown)
+    assert animal.load(1, stored).unknown == {("age",): 1}
+
+
 async def test_keys_of_an_untyped_dict_do_not_lose_a_sum(tidings_node: StartNode) -> None:
     service = Service("stock", state=dict)
 

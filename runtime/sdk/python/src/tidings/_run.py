@@ -291,7 +291,8 @@ class Run:
                 for slot in self._slots:
                     if owner.slow_runs.get(slot) is self:
                         del owner.slow_runs[slot]
-            self._inbox_call = None
+            # A decoded state that waited for the commit would slow every garbage collection.
+            self._inbox_call = self._row = None
             self.release_unstarted()
             if self._is_interrupted or self.has_timed_out:
                 self._end_interrupted(cancellation=sys.exception())

@@ -2,13 +2,14 @@
 
 import json
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic
 
 from pydantic import TypeAdapter
 from typing_extensions import TypeVar
 
 from . import _unknown_fields
+from ._exact_texts import ExactTexts
 from ._unknown_fields import UnknownFields
 from ._values import check_same, dump_typed
 from .errors import UnreadableState
@@ -65,6 +66,7 @@ class StoredType(Generic[State]):
     version: int
     upgrade: Callable[[int, Any], State] | None
     noun: str
+    _exact: ExactTexts = field(default_factory=ExactTexts, init=False, repr=False, compare=False)
 
     def load(self, version: int, stored: bytes) -> Loaded[State]:
         """Decodes a stored value. Raises `UnreadableState`."""
@@ -75,8 +77,12 @@ class StoredType(Generic[State]):
             )
         try:
             state = self._read(version, stored)
+            if version == self.version and stored in self._exact:
+                return Loaded(state, stored)
             known = self._dump(state)
             if known == stored:
+                if version == self.version:
+                    self._exact.add(stored)
                 return Loaded(state, known)
             unknown = self._fields_to_keep(version, stored, known)
             # A default or `upgrade` may make up a value, such as an id, which must then be stored.
@@ -109,6 +115,8 @@ class StoredType(Generic[State]):
             raise Unstorable(f"the new {self.noun} cannot be encoded") from error
         # Unknown fields end with their objects, so only the stored JSON shows which are left.
         following = None if before.unknown else Loaded(copy, known)
+        if following:
+            self._exact.add(known)
         if known == before.unchanged:
             return Change(None, following)
         if len(stored) > _STATE_BYTES_MAX:
@@ -129,8 +137,8 @@ class StoredType(Generic[State]):
         if version == self.version:
             return _unknown_fields.find_keepable(self.adapter, stored, known, self.noun)
         if not self.upgrade and (lost := _unknown_fields.find(self.adapter, stored, known)):
-            field = _unknown_fields.text_of(self.noun, next(iter(lost)))
-            raise ValueError(f"{field} would be lost, so the {self.noun} needs `upgrade`")
+            path = _unknown_fields.text_of(self.noun, next(iter(lost)))
+            raise ValueError(f"{path} would be lost, so the {self.noun} needs `upgrade`")
         return None
 
 
