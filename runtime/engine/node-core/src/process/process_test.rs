@@ -21,7 +21,7 @@ use tidings_core::producer::OpenBatches;
 use tidings_core::worker_batches::{BatchId, BatchReport, DeliveryResult, Outcome};
 use tidings_core::{CommandFailure, Input, Leader, Message, Note, Output, Parts, member};
 use tidings_log::{Identity, LogOptions, MemoryDisk, OpenedLog, Writer};
-use tidings_replica::{RecoveredLog, Replica, ReplicaOptions};
+use tidings_replica::{ProposeRefused, RecoveredLog, Replica, ReplicaOptions};
 use tidings_types::effect::CommandReply;
 use tidings_types::event::NewEvent;
 use tidings_types::filter::EventFilter;
@@ -34,7 +34,7 @@ use tidings_types::seam::{SplitMix, TurnTime};
 use tidings_types::sync::ByteGate;
 use tidings_types::version::ClusterVersion;
 
-use crate::dispatcher::BatchLimits;
+use crate::dispatcher::{self, BatchLimits};
 use crate::input::NodeInput;
 use crate::output::NodeOutput;
 use crate::process::{NodeParts, NodeProcess, PIECE_MAX, SelectionLimits, Work};
@@ -248,6 +248,20 @@ fn large_entry_is_delivered_in_pieces() {
     }
     assert!(n_pieces >= 4, "{n_pieces} pieces");
     assert!(!node.delivered().is_empty());
+}
+
+/// Otherwise the waiting work could propose the outcome of a later event of the same key first.
+#[test]
+fn dispatcher_learns_of_a_refused_proposal_before_it_advances() {
+    let mut node = Node::lone();
+    node.join();
+    node.process.delivery.work.push_back(Work::Advance);
+    let mut tokens = (0..u64::BITS).map(|bit| Token::new(1 << bit));
+    let token = tokens.find(|&it| dispatcher::is_proposal(it)).unwrap();
+    let refused = tidings_replica::Output::ProposalRefused { token, reason: ProposeRefused::Busy };
+    node.process.execute_replica_outputs(at(node.now), vec![refused], &mut Vec::new());
+    let next = node.process.delivery.work.front();
+    assert!(matches!(next, Some(&Work::ProposalLost(lost)) if lost == token), "{next:?}");
 }
 
 /// Each batch costs messages and wake-ups, so events that arrive in one turn must share one.
