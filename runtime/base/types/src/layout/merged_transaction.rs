@@ -60,9 +60,7 @@ impl MergedTransaction {
             *event == SettledEvent { position: TopicOffset::new(topic, offset.next()), ..*before }
         });
         let n_ranges = ranges.clone().count();
-        let write_bytes = self.writes.iter().map(|(key, write)| {
-            WRITE_FIXED_BYTES + key.len() + timers_bytes(&write.old_timers) + write.row.len()
-        });
+        let write_bytes = self.writes.iter().map(|(key, write)| Self::write_bytes(key, write));
         let mut bytes = BytesMut::with_capacity(
             FIXED_BYTES
                 + n_ranges * RANGE_BYTES
@@ -89,6 +87,11 @@ impl MergedTransaction {
             bytes.put_slice(section);
         }
         bytes.freeze()
+    }
+
+    /// The size of one write, as it is stored.
+    pub fn write_bytes(key: &[u8], write: &RowWrite) -> usize {
+        WRITE_FIXED_BYTES + key.len() + timers_bytes(&write.old_timers) + write.row.len()
     }
 
     /// The size of the emitted sections with their lengths, as they are stored.

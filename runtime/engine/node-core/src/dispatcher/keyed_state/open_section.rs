@@ -25,8 +25,6 @@ use crate::dispatcher::turn::TurnContext;
 /// The size up to which a section is filled. Only a single transaction makes a section larger. The log is one queue, so
 /// every publisher waits for the sections that a group has in flight.
 const SECTION_BYTES_TARGET: usize = 96 << 10;
-/// About the size of the lengths in a write.
-const WRITE_FIXED_BYTES: usize = 10;
 
 /// The validated successes of a healthy batch.
 #[derive(Debug)]
@@ -37,7 +35,7 @@ pub(super) struct BatchTransaction {
     emitted: Vec<Bytes>,
     /// The compressed section among these whose events the screening may have decompressed.
     decompressed: Option<Records>,
-    /// The approximate size of its writes and emitted events in the log.
+    /// The size of its writes and emitted events in the log.
     n_bytes: usize,
     /// The bytes by which it makes rows larger.
     pub(super) growth_bytes: u64,
@@ -64,8 +62,7 @@ impl BatchTransaction {
             if write.entries.is_some() {
                 return None;
             }
-            let timers = write.old_timers.iter().map(|it| size_of_val(it) + it.name.len());
-            n_bytes += WRITE_FIXED_BYTES + key.len() + row.len() + timers.sum::<usize>();
+            n_bytes += MergedTransaction::write_bytes(key, &write);
             growth_bytes += write.growth_bytes(key);
             writes.push((successes.share(key), write));
         }
