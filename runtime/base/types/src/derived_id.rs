@@ -31,6 +31,8 @@ pub struct DerivedIds {
     /// The events so far, by the hash of their topic and type. So an event of another type that is added or left
     /// out changes no id.
     counts: BTreeMap<u128, u32>,
+    /// The same for the first type, which is not in the map. Most calls emit no other, and so allocate nothing.
+    first_count: Option<(u128, u32)>,
 }
 
 impl DerivedIds {
@@ -49,13 +51,13 @@ impl DerivedIds {
         }
         // A broker delivers an event again with its time, whereas a publisher sends it again with a new time.
         let time_ms = id_time_ms(cause.id()).or_else(|| cause.origin().map(|_| cause.time_ms));
-        Self { seed, time_ms, counts: BTreeMap::new() }
+        Self { seed, time_ms, counts: BTreeMap::new(), first_count: None }
     }
 
     /// For a workflow's operation. Which event has woken its run may differ after a restore, so that does not count.
     pub fn of_operation(id_prefix: &str, name: &str) -> Self {
         let seed = hash(0, &[id_prefix, name].map(str::as_bytes));
-        Self { seed, time_ms: None, counts: BTreeMap::new() }
+        Self { seed, time_ms: None, counts: BTreeMap::new(), first_count: None }
     }
 
     /// For the reaction to a dead letter. The events of a later redrive must not look like its duplicates.
@@ -67,7 +69,10 @@ impl DerivedIds {
     /// Writes the id of the next event with this topic and type into `buffer`.
     pub fn make<'b>(&mut self, topic: &str, kind: &str, buffer: &'b mut [u8; ID_BYTES]) -> &'b str {
         let of_type = hash(self.seed, &[topic, kind].map(str::as_bytes));
-        let count = self.counts.entry(of_type).or_default();
+        let count = match self.first_count.get_or_insert((of_type, 0)) {
+            (first, count) if *first == of_type => count,
+            _ => self.counts.entry(of_type).or_default(),
+        };
         *count += 1;
         write(hash(of_type, &[&count.to_le_bytes()]), self.time_ms, buffer)
     }

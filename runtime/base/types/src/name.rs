@@ -36,7 +36,11 @@ fn check_length(name: &str) -> Result<(), BadName> {
     if (1..=NAME_BYTES_MAX).contains(&n_bytes) { Ok(()) } else { Err(BadName::Length { n_bytes }) }
 }
 
-fn check(name: &str) -> Result<(), BadName> {
+/// Checks the grammar of all names, without making one.
+///
+/// # Errors
+/// The first rule that the name breaks.
+pub fn check(name: &str) -> Result<(), BadName> {
     check_length(name)?;
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._-".contains(c);
     if let Some(found) = name.chars().find(|&c| !is_allowed(c)) {

@@ -237,7 +237,7 @@ impl WorkerBatches {
     }
 
     /// The row that the next event sees if it has the key of the last event. `None` in a group without state.
-    pub fn current_row(&self) -> Option<&Bytes> {
+    pub const fn current_row(&self) -> Option<&Bytes> {
         self.run.row()
     }
 

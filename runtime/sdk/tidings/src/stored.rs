@@ -238,12 +238,16 @@ impl Encoded {
         if let Some(stored) = with_unknown {
             return Ok(Self { json: stored.into(), loaded: None });
         }
-        if again == json {
+        let json = Bytes::from(json);
+        let unchanged = if again == json {
             TextHash::of(original, &json).mark_exact();
-        }
-        let unchanged = Some(again.into());
-        let loaded = Loaded { value, unchanged, unknown: UnknownFields::default() };
-        Ok(Self { json: json.into(), loaded: Some(loaded) })
+            json.clone()
+        } else {
+            again.into()
+        };
+        let loaded =
+            Loaded { value, unchanged: Some(unchanged), unknown: UnknownFields::default() };
+        Ok(Self { json, loaded: Some(loaded) })
     }
 }
 

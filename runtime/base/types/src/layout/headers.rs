@@ -438,11 +438,15 @@ pub fn emitter(headers: &[(&str, &str)]) -> Option<GroupName> {
 ///
 /// Some readers ignore the case of names, and some take the last of two headers with one name.
 pub fn claimed_emitters(headers: &[(&str, &str)]) -> Vec<GroupName> {
-    if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(CAUSE)) {
-        return Vec::new();
-    }
-    let sources = headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(SOURCE));
-    sources.filter_map(|(_, value)| GroupName::new(*value).ok()).collect()
+    claimed_sources(headers).filter_map(|source| GroupName::new(source).ok()).collect()
+}
+
+/// The texts that [`claimed_emitters`] takes for groups if they are valid names.
+pub fn claimed_sources<'a>(headers: &[(&str, &'a str)]) -> impl Iterator<Item = &'a str> {
+    let has_cause = headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(CAUSE));
+    let sources =
+        headers.iter().filter(move |(name, _)| has_cause && name.eq_ignore_ascii_case(SOURCE));
+    sources.map(|&(_, value)| value)
 }
 
 /// Parses all names and values.
