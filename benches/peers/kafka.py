@@ -116,9 +116,22 @@ def serve_kafka(processes: Processes, n_brokers: int, options: Options) -> tuple
     return brokers, [server.pid for server in servers]
 
 
+def note_cpu(load: Load, n_events: int, **roles: list[int]) -> None:
+    """Runs one more round, and prints the CPU time of each role for one event."""
+    roles["publisher"] = [load.publisher.process.pid]
+    roles["readers"] = [reader.process.pid for reader in load.readers]
+    before_us = {role: sum(map(cpu_us, pids)) for role, pids in roles.items()}
+    load.run(n_events, 0)
+    used_us = {role: sum(map(cpu_us, pids)) - before_us[role] for role, pids in roles.items()}
+    costs = [f"{role} {used / n_events:.1f}" for role, used in used_us.items()]
+    note(f"CPU time for an event, µs: {', '.join(costs)}")
+
+
 def measure_groups(system: System, options: Options) -> Figures:
-    rates = Load(system, "orders", ["read-first", "read-second"]).highest_rates(options)
+    load = Load(system, "orders", ["read-first", "read-second"])
+    rates = load.highest_rates(options)
     pids = system.server_pids
+    note_cpu(load, int(rates[-1] * options.seconds), servers=pids)
     return {
         "publish and two groups, events/s": rates,
         "memory of the three servers, MiB": [sum(memory_mib(pid, "VmHWM") for pid in pids)],
@@ -130,6 +143,7 @@ def measure_counter(system: System, options: Options) -> Figures:
     load = Load(system, "counts", ["read-counts"])
     pids = [counter.process.pid for counter in system.counters()]
     rates = load.highest_rates(options)
+    note_cpu(load, int(rates[-1] * options.seconds), servers=system.server_pids, counters=pids)
     cpu_before = {pid: cpu_us(pid) for pid in pids}
     p99s_ms = load.steady_p99_ms(options)
     # One counter may get all of a light load, and killing the other would pause nothing.
