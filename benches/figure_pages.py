@@ -144,7 +144,7 @@ def counter(source: Source) -> str:
 
 
 def beside_kafka(source: Source, benchmark: str, row: str) -> list[Figure]:
-    peer = "Kafka" if benchmark == "kafka" else "Kafka Streams"
+    peer = "Kafka Streams" if benchmark == "streams" else "Kafka"
     return [source.get(benchmark, f"{system}: {row}") for system in ("tidings", peer)]
 
 
@@ -154,6 +154,8 @@ def kafka(source: Source) -> str:
         "memory of the three servers, MiB": "peak memory of the three servers, MiB",
     }
     rows = [compared(label, *beside_kafka(source, "kafka", row)) for row, label in labels.items()]
+    synced = beside_kafka(source, "kafka_synced", "publish and two groups, events/s")
+    rows.insert(1, compared("events/s, if Kafka has `log.flush.interval.messages=1`", *synced))
     return source.table("publish and two services | tidings | Kafka with `acks=all` | ratio", rows)
 
 

@@ -50,9 +50,15 @@ BENCHMARKS = {
     # These two have three rounds in each run.
     "jetstream": Benchmark("{jetstream} compare", peers=("NATS",), n_runs=1),
     "counter": Benchmark("{jetstream} counter", peers=("NATS",), n_runs=1),
-    # The rounds of these two share one warm-up of the JVMs.
+    # The rounds of these three share one warm-up of the JVMs.
     "kafka": Benchmark(
         "{python} benches/peers/kafka.py {tidings} --only groups",
+        quick="--seconds 1 --warm-up 0",
+        peers=("Apache Kafka",),
+        n_runs=1,
+    ),
+    "kafka_synced": Benchmark(
+        "{python} benches/peers/kafka.py {tidings} --only groups --sync",
         quick="--seconds 1 --warm-up 0",
         peers=("Apache Kafka",),
         n_runs=1,
