@@ -249,15 +249,20 @@ def test_an_unknown_field_ends_with_its_object() -> None:
     assert state_type_of(list[Animal]).decode(1, b'[{"name":"","age":null}]') == [Animal()]
 
 
-def test_a_state_that_its_type_has_written_is_loaded_without_an_encoding() -> None:
+def test_a_state_is_loaded_again_without_an_encoding() -> None:
     encoded = []
     sums = state_type_of(list[Annotated[int, PlainSerializer(lambda n: encoded.append(n) or n)]], 2)
-    stored = sums.encode([7], None)
-    assert sums.load(2, stored) == Loaded([7], stored)
+    assert sums.load(2, b"[7]") == sums.load(2, b"[7]") == Loaded([7], b"[7]")
     assert encoded == [7]
-    sums.load(1, stored)
+    sums.load(1, b"[7]")
     sums.load(2, b"[8]")
     assert encoded == [7, 7, 8]
+
+
+def test_an_unchanged_set_is_not_stored_although_each_load_reorders_it() -> None:
+    numbers = state_type_of(set[int])
+    loaded = numbers.load(1, numbers.encode({7, 15}, None))
+    assert numbers.encode_change(loaded.state, loaded).stored is None
 
 
 def test_a_written_text_with_an_unknown_field_keeps_it_at_the_next_load() -> None:

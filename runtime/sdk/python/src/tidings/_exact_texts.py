@@ -1,7 +1,8 @@
-"""Remembers the stored texts that their type has written, so that loading them needs no encoding.
+"""Remembers the stored texts that their type writes again byte for byte.
 
-Such a text has no unknown field and lacks none. Forgetting a text only costs that encoding, so the
-table has a fixed size, and a new hash replaces the one in its slot.
+Such a text has no unknown field and lacks none. Finding that out takes an encoding, which its next
+load is spared. Forgetting a text only costs that encoding, so the table has a fixed size, and a new
+hash replaces the one in its slot.
 """
 
 from array import array

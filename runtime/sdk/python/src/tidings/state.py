@@ -115,8 +115,6 @@ class StoredType(Generic[State]):
             raise Unstorable(f"the new {self.noun} cannot be encoded") from error
         # Unknown fields end with their objects, so only the stored JSON shows which are left.
         following = None if before.unknown else Loaded(copy, known)
-        if following:
-            self._exact.add(known)
         if known == before.unchanged:
             return Change(None, following)
         if len(stored) > _STATE_BYTES_MAX:
