@@ -2,13 +2,15 @@
 """Builds an archive, a wheel and an npm package with the `tidings` command for this platform.
 
 It also builds the libraries for Python and TypeScript, which suit every platform. It uploads
-nothing. It needs cargo, cargo-cyclonedx, npm, Python 3.11 with pip, and on Linux binutils.
+nothing. It needs cargo, cargo-cyclonedx, npm, Python 3.11 with pip, and on Linux binutils and the
+rustup component llvm-tools.
 """
 
 import argparse
 import base64
 import hashlib
 import json
+import os
 import platform
 import re
 import shutil
@@ -28,6 +30,7 @@ CRATE = ["--locked", "--package=tidings-cli", FEATURES]
 # These crates are large, and no event passes through them on its way to a user's service.
 COLD_CRATES = ["admin", "analytics", "api", "backup", "checker", "client", "devtools", "launcher"]
 COLD_CRATES += ["marketplace", "migrate", "notifications", "orders", "users"]
+PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
 MACHINE = platform.machine()
 # A wheel with a manylinux tag may expect these libraries on every system.
 SYSTEM_LIBRARY = re.compile(r"(ld-linux.*|lib(c|m|dl|rt|pthread|gcc_s|z))\.so\.\d")
@@ -39,9 +42,13 @@ def main() -> None:
     parser.add_argument(
         "--out", type=Path, default=ROOT / "target/packages", help="default: target/packages"
     )
+    parser.add_argument(
+        "--no-profile", action="store_true", help="build once, for a slower binary on Linux"
+    )
     args = parser.parse_args()
     if not shutil.which("cargo-cyclonedx"):
         sys.exit("cargo-cyclonedx is missing; run `cargo install --locked cargo-cyclonedx`")
+    compile_binary = build if args.no_profile or sys.platform != "linux" else build_with_profile
     binary, out = (args.binary or compile_binary()).resolve(), args.out.resolve()
     if (found := run(binary, "--version").strip()) != f"tidings {VERSION}":
         sys.exit(f"the binary is {found}, but the libraries have version {VERSION}")
@@ -74,7 +81,36 @@ def run(*command: str | Path, cwd: Path = ROOT) -> str:
     return subprocess.check_output(command, cwd=cwd, text=True)
 
 
-def compile_binary() -> Path:
+def build_with_profile() -> Path:
+    """A first build records a profile of some loads, which guides the second build."""
+    profdata = find_profdata()
+    isolate = [sys.executable, "-c", "import processes; processes.leave_network()"]
+    if subprocess.run(isolate, cwd=ROOT / "benches/peers").returncode != 0:
+        sys.exit("the training needs a network namespace; allow that, or add --no-profile")
+    folder = target_folder() / "training"
+    shutil.rmtree(folder, ignore_errors=True)
+    run(*PIP, "install", "--target", folder / "python", "runtime/sdk/python")
+    # Build scripts write their profiles to this folder, and the loads to another one.
+    instrumented = build(f"-Cprofile-generate={folder}/unused").replace(folder / "tidings")
+    variables = {"PYTHONPATH": f"{folder}/python", "LLVM_PROFILE_FILE": f"{folder}/raw/%m.profraw"}
+    train = [sys.executable, ROOT / "packaging/train.py", instrumented]
+    subprocess.run(train, env=os.environ | variables, check=True)
+    run(profdata, "merge", "--output", folder / "merged.profdata", folder / "raw")
+    return build(f"-Cprofile-use={folder}/merged.profdata")
+
+
+def find_profdata() -> str:
+    """The `llvm-profdata` that reads the profiles of this rustc."""
+    [llvm] = re.findall(r"LLVM version: (\d+)", run("rustc", "-vV"))
+    of_rustup = Path(run("rustc", "--print=target-libdir").strip()).with_name("bin")
+    found = shutil.which("llvm-profdata", path=f"{of_rustup}:{os.environ['PATH']}")
+    if not found or f"version {llvm}." not in run(found, "merge", "--version"):
+        remedy = "run `rustup component add llvm-tools`, or add --no-profile"
+        sys.exit(f"llvm-profdata {llvm} is missing; {remedy}")
+    return found
+
+
+def build(*rustflags: str) -> Path:
     # The profile inherits the crates that a release build leaves unoptimized, and therefore large.
     small = [*MANIFEST["profile"]["release"]["package"], *(f"tidings-{it}" for it in COLD_CRATES)]
     # The ciphers of OpenSSL are written in assembly.
@@ -82,9 +118,19 @@ def compile_binary() -> Path:
     # The level of tidings-cli also governs the link-time optimization, where "z" costs speed.
     levels["tidings-cli"] = "s"
     options = [f'--config=profile.dist.package.{it}.opt-level="{levels[it]}"' for it in levels]
-    run("cargo", "build", *CRATE, "--bin=tidings", "--profile=dist", *options)
+    env = dict(os.environ)
+    if rustflags:
+        env["CARGO_ENCODED_RUSTFLAGS"] = "\x1f".join(
+            [*env.get("RUSTFLAGS", "").split(), *rustflags]
+        )
+    command = ["cargo", "build", *CRATE, "--bin=tidings", "--profile=dist", *options]
+    subprocess.run(command, cwd=ROOT, env=env, check=True)
+    return target_folder() / "dist/tidings"
+
+
+def target_folder() -> Path:
     metadata = json.loads(run("cargo", "metadata", "--format-version=1", "--no-deps"))
-    return Path(metadata["target_directory"], "dist/tidings")
+    return Path(metadata["target_directory"])
 
 
 def write_licenses(folder: Path) -> None:
@@ -138,8 +184,7 @@ def copy_crates(folder: Path) -> None:
 
 
 def build_python(folder: Path) -> Path:
-    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
-    run(*pip, "wheel", "--no-deps", "--wheel-dir", folder, "runtime/sdk/python")
+    run(*PIP, "wheel", "--no-deps", "--wheel-dir", folder, "runtime/sdk/python")
     return folder / f"tidings-{VERSION}-py3-none-any.whl"
 
 

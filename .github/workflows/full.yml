@@ -21,7 +21,7 @@ jobs:
       matrix:
         part: ${{ fromJSON(needs.list.outputs.parts) }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 300
     # The same container as in ci.yml.
     container:
       image: rust:1.95-bookworm

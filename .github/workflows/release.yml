@@ -12,7 +12,7 @@ jobs:
       # A binary can need the glibc with which it was built, so Linux is an old release.
       matrix: { os: [ubuntu-22.04, ubuntu-22.04-arm, macos-15] }
     runs-on: ${{ matrix.os }}
-    timeout-minutes: 120
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v5
       - name: The tag names the version
