@@ -93,7 +93,7 @@ def build_with_profile() -> Path:
     # Build scripts write their profiles to this folder, and the loads to another one.
     instrumented = build(f"-Cprofile-generate={folder}/unused").replace(folder / "tidings")
     variables = {"PYTHONPATH": f"{folder}/python", "LLVM_PROFILE_FILE": f"{folder}/raw/%m.profraw"}
-    train = [sys.executable, ROOT / "packaging/train.py", instrumented]
+    train = [sys.executable, str(ROOT / "benches/peers/train.py"), str(instrumented)]
     subprocess.run(train, env=os.environ | variables, check=True)
     run(profdata, "merge", "--output", folder / "merged.profdata", folder / "raw")
     return build(f"-Cprofile-use={folder}/merged.profdata")

@@ -250,8 +250,13 @@ def test_an_unknown_field_ends_with_its_object() -> None:
 
 
 def test_a_state_is_loaded_again_without_an_encoding() -> None:
-    encoded = []
-    sums = state_type_of(list[Annotated[int, PlainSerializer(lambda n: encoded.append(n) or n)]], 2)
+    encoded: list[int] = []
+
+    def encode_number(number: int) -> int:
+        encoded.append(number)
+        return number
+
+    sums = state_type_of(list[Annotated[int, PlainSerializer(encode_number)]], 2)
     assert sums.load(2, b"[7]") == sums.load(2, b"[7]") == Loaded([7], b"[7]")
     assert encoded == [7]
     sums.load(1, b"[7]")

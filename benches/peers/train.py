@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the loads by whose profile `build.py` optimizes the command. It needs Linux.
+"""Runs the loads by whose profile `packaging/build.py` optimizes the command. It needs Linux.
 
 Code that no load reaches is optimized for size, so each busy path of a node needs one. A process
 writes its profile only when it exits, so each node here is stopped, and not killed.
@@ -12,8 +12,6 @@ import sys
 import tempfile
 from itertools import product
 from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "benches/peers"))
 
 from interfaces import FEATURES, SIZES
 from order_load import STEADY_RATE, Load, Options, Tidings, generate_orders
