@@ -82,7 +82,7 @@ def run(*command: str | Path, cwd: Path = ROOT) -> str:
 
 
 def build_with_profile() -> Path:
-    """A first build records a profile of some loads, which guides the second build."""
+    """Builds an instrumented binary, trains it, and rebuilds with the recorded profile."""
     profdata = find_profdata()
     isolate = [sys.executable, "-c", "import processes; processes.leave_network()"]
     if subprocess.run(isolate, cwd=ROOT / "benches/peers").returncode != 0:

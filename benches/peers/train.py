@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the loads by whose profile `packaging/build.py` optimizes the command. It needs Linux.
+"""Runs the training loads for profile-guided optimization in `packaging/build.py`. Needs Linux.
 
 Code that no load reaches is optimized for size, so each busy path of a node needs one. A process
 writes its profile only when it exits, so each node here is stopped, and not killed.
@@ -62,7 +62,7 @@ def train_gateway(options: Options) -> None:
             feature.client.process.kill()
             feature.server.terminate()
             if code := feature.server.wait(SECONDS_MAX):
-                sys.exit(f"the node has ended with the code {code}; VERBOSE=1 shows why")
+                sys.exit(f"the node exited with code {code}; VERBOSE=1 shows why")
 
 
 def main() -> None:
