@@ -588,7 +588,7 @@ export class Steps {
 
   /** Fails a handler that seems to await an abandoned step. Until its timeout, it may also be busy with other I/O. */
   #watchStranded(): void {
-    if (this.isClosed || this.call.hasReturned || this.isOver || this.#strandedTimer) return;
+    if (this.isClosed || this.call.hasReturned || this.#strandedTimer) return;
     const delayMs = this.leftMs - STRANDED_MARGIN_MS;
     if (delayMs > 2 ** 30) return;
     if (delayMs > 1) {
@@ -597,7 +597,8 @@ export class Steps {
       return;
     }
     const text = `the handler seems to await the step "${this.#abandoned}", which was abandoned because the handler had gone on without it; await a step before any wait, and use its timeout option instead of a timer`;
-    this.refuse(text, undefined, Diverged);
+    // A cancelled or overdue attempt has its outcome, but that is withheld until the handler ends.
+    if (!this.isOver) this.refuse(text, undefined, Diverged);
     void this.abandonCaller();
   }
 }

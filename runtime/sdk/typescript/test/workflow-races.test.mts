@@ -111,6 +111,22 @@ suite("concurrent steps", () => {
     await assertPaused(run, /await the step \\"slow\\", which was abandoned/);
   });
 
+  test("a forced cancellation ends a run that awaits an abandoned step", async () => {
+    const stranded = Promise.withResolvers<void>();
+    const key = keyFor(async (wf) => {
+      const slow = hang(wf, "slow");
+      await Promise.race([slow, wf.step("fast", () => 1)]);
+      await wf.sleep("replay", 0);
+      stranded.resolve();
+      return slow;
+    });
+    const run = await node.startWorkflow(Hasty.topic, Hasty, { key });
+    await stranded.promise;
+    await run.cancel({ force: true });
+    await node.settle();
+    assert.equal(await run.status(), "cancelled");
+  });
+
   test("the inner steps of a sibling never pause the retry of a step that a failure held back", async () => {
     const calls: string[] = [];
     const failed = Promise.withResolvers<void>();
