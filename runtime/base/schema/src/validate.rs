@@ -11,6 +11,7 @@ mod word_class;
 
 mod patterns;
 
+mod case_folding;
 mod complexity;
 
 mod field_errors;

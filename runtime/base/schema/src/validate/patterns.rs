@@ -13,7 +13,7 @@ use crate::subschemas::{
     Identity, applied_children, descendants, identity, list, map_children, push, target, text,
 };
 use crate::validate::flaw::{Flaw, FlawAt};
-use crate::validate::word_class;
+use crate::validate::{case_folding, word_class};
 
 /// The most regular expressions of a schema, each of which takes memory. A repeated `pattern` is compiled and counted
 /// once.
@@ -39,6 +39,8 @@ pub(crate) struct Patterns<'a> {
     /// The compiled patterns, which spare the validator a second compilation.
     pub(crate) cache: PatternCache,
     n_checked: usize,
+    /// The [cost](case_folding::cost) of the patterns that were compiled.
+    folding_cost: usize,
     /// The limit that suffices for each checked pattern.
     pattern_bytes: usize,
 }
@@ -56,8 +58,14 @@ impl<'a> Patterns<'a> {
         }
         let n_bytes_max = PATTERN_BYTES_MAX.min(ALL_PATTERNS_BYTES_MAX / found.len().max(1));
         let (unchecked, cache) = Default::default();
-        let mut patterns =
-            Self { root, unchecked, cache, n_checked: 0, pattern_bytes: SMALL_PATTERN_BYTES };
+        let mut patterns = Self {
+            root,
+            unchecked,
+            cache,
+            n_checked: 0,
+            folding_cost: 0,
+            pattern_bytes: SMALL_PATTERN_BYTES,
+        };
         for (schema, pattern) in found {
             patterns.add(schema, pattern, n_bytes_max)?;
         }
@@ -95,15 +103,21 @@ impl<'a> Patterns<'a> {
             let options = jsonschema::options().with_pattern_cache(self.cache.clone());
             options.with_pattern_options(limited_to(*n_bytes)).build(&alone).is_ok()
         };
+        let folding_cost = case_folding::cost(pattern);
         let reason = if MISREAD_SYNTAX.iter().any(|syntax| pattern.contains(syntax)) {
             "its syntax is not supported".to_owned()
-        } else if let Some(n_bytes) = [self.pattern_bytes, n_bytes_max].into_iter().find(fits) {
-            self.pattern_bytes = n_bytes;
-            self.n_checked += 1;
-            return Ok(());
-        } else if !is_balanced(pattern) {
-            return Err((schema, Flaw::Pattern(pattern.to_owned())));
+        } else if self.folding_cost + folding_cost > case_folding::COST_MAX {
+            "ignoring the case of so many characters takes too long; remove the flag i".to_owned()
         } else {
+            self.folding_cost += folding_cost;
+            if let Some(n_bytes) = [self.pattern_bytes, n_bytes_max].into_iter().find(fits) {
+                self.pattern_bytes = n_bytes;
+                self.n_checked += 1;
+                return Ok(());
+            }
+            if !is_balanced(pattern) {
+                return Err((schema, Flaw::Pattern(pattern.to_owned())));
+            }
             why_not_compiled(pattern, n_bytes_max)
         };
         self.unchecked.entry(pattern).or_insert((schema, reason));
