@@ -4,11 +4,13 @@
 //! without spare space counts as full. Other programs do not respect the reserve, so a ballast file holds a part
 //! of it.
 
+use std::io::{self, IoSlice};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use tidings_types::limits::BALLAST_BYTES;
+use tidings_types::seam::noise;
 
-use crate::disk::Disk;
+use crate::disk::{Disk, File};
 use crate::small_file;
 
 /// The ballast file, which holds a part of the reserve, next to IDENTITY.
@@ -84,13 +86,63 @@ impl SpareSpace {
         if drop_ballast_if_needed(disk, self.free.load(Relaxed)) {
             self.has_ballast.store(false, Relaxed);
         } else if self.n_bytes() > 2 * BALLAST_BYTES && !self.has_ballast.load(Relaxed) {
-            let created = disk.create(BALLAST_FILE).and_then(|file| file.allocate(BALLAST_BYTES));
+            let created = disk.create(BALLAST_FILE).and_then(|file| fill_ballast(&*file));
             self.has_ballast.store(created.is_ok(), Relaxed);
         }
     }
 }
 
+fn fill_ballast(file: &dyn File) -> io::Result<()> {
+    if file.allocate(BALLAST_BYTES)? {
+        return Ok(());
+    }
+    // A file system that compresses would store zeros in no space.
+    let bytes = noise(BALLAST_BYTES as usize);
+    file.write_at(&mut [IoSlice::new(bytes.as_bytes())], 0)
+}
+
 /// Deletes the ballast if the disk is almost full, and returns whether it was deleted.
 pub(crate) fn drop_ballast_if_needed(disk: &dyn Disk, free_bytes: u64) -> bool {
     free_bytes < BALLAST_BYTES / 2 && small_file::remove(disk, BALLAST_FILE).unwrap_or(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::disk::RealDisk;
+
+    /// A file on a file system without `fallocate`.
+    struct Unallocated(Arc<dyn File>);
+
+    impl File for Unallocated {
+        fn write_at(&self, parts: &mut [IoSlice<'_>], at: u64) -> io::Result<()> {
+            self.0.write_at(parts, at)
+        }
+
+        fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
+            self.0.read_at(buffer, at)
+        }
+
+        fn sync(&self) -> io::Result<()> {
+            self.0.sync()
+        }
+
+        fn len_bytes(&self) -> io::Result<u64> {
+            self.0.len_bytes()
+        }
+
+        fn set_len(&self, n_bytes: u64) -> io::Result<()> {
+            self.0.set_len(n_bytes)
+        }
+    }
+
+    #[test]
+    fn the_ballast_takes_its_space_also_without_fallocate() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = Unallocated(RealDisk::open(dir.path()).unwrap().create(BALLAST_FILE).unwrap());
+        fill_ballast(&file).unwrap();
+        assert_eq!(file.len_bytes().unwrap(), BALLAST_BYTES);
+    }
 }

@@ -330,7 +330,6 @@ impl File for RealFile {
         self.file.set_len(n_bytes)
     }
 
-    #[cfg(target_os = "linux")]
     fn allocate(&self, n_bytes: u64) -> io::Result<bool> {
         use rustix::fs::{FallocateFlags, fallocate};
         use rustix::io::{Errno, retry_on_intr};
@@ -338,6 +337,8 @@ impl File for RealFile {
         match retry_on_intr(|| fallocate(&self.file, FallocateFlags::empty(), 0, n_bytes)) {
             Ok(()) => Ok(true),
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(false),
+            #[cfg(target_os = "macos")]
+            Err(Errno::NOTSUP) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
