@@ -836,11 +836,11 @@ impl Secret {
         Ok(secret)
     }
 
-    /// Reads a file whose secret may span lines, such as a PEM key, without its byte order mark and outer line breaks.
+    /// Reads a file whose secret may span lines, such as a PEM key, without its outer line breaks.
     #[doc(hidden)]
     pub fn read_lines(file: &std::path::Path) -> Result<Self, String> {
-        let text = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
-        let text = text.trim_start_matches(['\u{feff}', '\r', '\n']).trim_end();
+        let text = crate::text_file::read(file).map_err(|error| error.to_string())?;
+        let text = text.trim_start_matches(['\r', '\n']).trim_end();
         if text.is_empty() {
             return Err("it is empty, but must contain a secret".to_owned());
         }

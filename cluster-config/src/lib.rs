@@ -42,6 +42,9 @@ mod source;
 
 mod url;
 
+#[doc(hidden)]
+pub mod text_file;
+
 mod validate;
 
 mod validate_bridges;

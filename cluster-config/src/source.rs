@@ -44,7 +44,7 @@ impl Source for Setting {
 
 /// Reads a TOML file.
 pub(crate) fn from_file(file: &Path) -> Result<Vec<Setting>, ConfigProblem> {
-    let text = std::fs::read_to_string(file).map_err(|error| ConfigProblem::Unreadable {
+    let text = crate::text_file::read(file).map_err(|error| ConfigProblem::Unreadable {
         file: file.to_owned(),
         reason: error.to_string(),
     })?;

@@ -5,6 +5,7 @@ mod cli;
 mod cluster;
 mod collector;
 mod disk;
+mod network;
 mod nginx;
 mod node;
 mod ports;
@@ -23,8 +24,9 @@ pub(crate) use cli::{Cli, Run, Servers, number};
 pub(crate) use cluster::{Cluster, NODES};
 pub(crate) use collector::Collector;
 pub(crate) use disk::{SmallDisk, Strace};
+pub(crate) use network::{Host, Network};
 pub(crate) use nginx::{http_proxy, tcp_proxy};
-pub(crate) use node::{Node, RUNTIME, post_events};
+pub(crate) use node::{Node, RUNTIME, is_ready, post_events};
 pub(crate) use ports::free_port;
 pub(crate) use process::{Folder, Process, signal};
 pub(crate) use programs::{

@@ -10,6 +10,8 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tidings_client::JSON;
 
+use tidings_launcher::ports::instances_address;
+
 use crate::harness::*;
 
 const SCALED_OBJECT: &str =
@@ -220,8 +222,61 @@ fn an_instance_exits_when_its_credential_expires_and_starts_again_after_a_rotati
     bus.assert_greets(&bus.start_welcome("1.1"), 2);
 }
 
+/// A database that keeps the highest token would reject all writes of the new service.
+#[test]
+#[ignore = "acceptance"]
+fn fencing_tokens_keep_rising_when_a_service_is_created_again() {
+    let bus = Bus::start();
+    bus.node.run("topic create users");
+    bus.sign_up(1);
+    let mut highest = 0;
+    for client in ["first", "second", "third"] {
+        let request = json!({"topics": ["users"], "client": {"id": client}}).to_string();
+        let lease: Value =
+            bus.node.post("/v1/services/s/lease", JSON, request).unwrap().json().unwrap();
+        let fence = number(&lease["events"][0]["fence"]);
+        assert!(fence > highest, "{fence} after {highest}");
+        highest = fence;
+        bus.node.post(&format!("/v1/clients/{client}"), JSON, r#"{"state":"stopped"}"#).unwrap();
+        eventually(PATIENCE, || bus.node.try_run("service rm s"));
+    }
+}
+
 mod slow {
     use super::*;
+
+    /// Behind a proxy, the instance learns no other address.
+    #[test]
+    #[ignore = "slow"]
+    fn status_and_readiness_show_an_instance_that_cannot_reach_the_leader() {
+        let cluster = Cluster::started(&[RELAXED]);
+        let leader = cluster.leader();
+        let [proxy_port, http_port] = [(); 2].map(|()| free_port());
+        let upstream = instances_address(cluster.port(&leader));
+        let blocks = format!("server {{ listen 127.0.0.1:{proxy_port}; proxy_pass {upstream}; }}");
+        let folder = Folder::new();
+        let _proxy = tcp_proxy(&folder, &blocks);
+        let created = cluster.run("credential create welcome --consume welcome=users");
+        let mut command = isolated(example("welcome"));
+        command.env("TIDINGS_CONNECT", format!("127.0.0.1:{proxy_port}"));
+        command.env("TIDINGS_CREDENTIAL", created["secret"].as_str().unwrap());
+        command.env("TIDINGS_HTTP__PORT", http_port.to_string());
+        let _instance = Process::start(command, folder.join("welcome.log"));
+        let severity = || {
+            let status = cluster.try_run("status").unwrap_or_default();
+            let mut problems = status["problems"].as_array().into_iter().flatten();
+            let found = problems.find(|problem| problem["kind"] == "node_unreached");
+            found.map(|problem| problem["severity"].clone())
+        };
+        becomes(PATIENCE, Some(json!("warning")), severity);
+        assert!(is_ready(http_port));
+
+        cluster.run(&format!("chaos kill {leader}"));
+        wait_until(PATIENCE, || cluster.leader() != leader);
+        cluster.run(&format!("chaos revive {leader}"));
+        becomes(PATIENCE, Some(json!("error")), severity);
+        assert!(!is_ready(http_port));
+    }
 
     /// After a restore, a new cluster answers at the old address. The read models of the instance would stay wrong.
     #[test]

@@ -33,6 +33,7 @@ mod exports;
 mod gaps;
 mod handlers;
 mod hosts;
+mod machines;
 mod maps;
 mod operations;
 mod priorities;
@@ -185,4 +186,36 @@ mod slow {
         a_process_leaves_a_node_whose_disk_hangs,
         kills_of_all_nodes_behind_a_proxy_lose_nothing,
     );
+}
+
+/// These need default timeouts, or start many processes.
+mod alone {
+    use crate::languages::deployment::Language;
+    use crate::languages::{gaps, machines};
+
+    #[test]
+    #[ignore = "acceptance"]
+    fn the_guide_ends_with_a_service_and_programs_outlast_all_three_nodes() {
+        machines::the_guide_ends_with_a_service_and_programs_outlast_all_three_nodes();
+    }
+
+    mod slow {
+        use super::{Language, gaps};
+
+        in_each_language!("slow", machines:
+            jobs_stay_at_their_instance_when_its_node_is_cut_off,
+        );
+
+        #[test]
+        #[ignore = "slow"]
+        fn a_python_instance_returns_to_its_node_after_a_restart() {
+            gaps::an_instance_returns_to_its_node_after_a_restart(Language::Python);
+        }
+
+        #[test]
+        #[ignore = "slow"]
+        fn a_typescript_instance_returns_to_its_node_after_a_restart() {
+            gaps::an_instance_returns_to_its_node_after_a_restart(Language::TypeScript);
+        }
+    }
 }

@@ -78,6 +78,7 @@ mod state;
 mod test_mode;
 mod traces;
 mod upgrade;
+mod users_text;
 mod verify;
 mod waiting;
 mod webhooks;

@@ -75,6 +75,7 @@ STRUCTS = [
     Struct("ClientHead", "ClientFrameHead", "op * -cancel"),
     Struct("NodeHead", "NodeFrameHead", id=_ZERO, status=_ZERO),
     Struct("CancelNotice", "CancelNotice"),
+    Struct("NodesNotice", "NodesNotice"),
     # Publishing
     Struct("NewEvent", "EmittedEvent", "topic type key id data *", data_base64=_BYTES),
     Struct("EventResult", "EventResult", "offset duplicate", offset="int"),

@@ -61,7 +61,7 @@ impl Node {
 
     /// Publishes a request, and returns its reply.
     #[track_caller]
-    fn reply_to(&self, service: &str, request: &Value) -> Value {
+    pub(super) fn reply_to(&self, service: &str, request: &Value) -> Value {
         let path = format!("/v1/topics/{service}/events?reply_from={service}&wait_ms=30000");
         let mut answer: Value =
             self.post(&path, JSON, request.to_string()).unwrap().json().unwrap();

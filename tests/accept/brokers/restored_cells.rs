@@ -1,7 +1,9 @@
 //! A cell or its broker goes back to older data, and no event counts twice or is lost.
 
 use serde_json::{Value, json};
+use tidings_client::JSON;
 
+use crate::brokers::any_cell::errand;
 use crate::brokers::cells::{
     assert_both_have, assert_has, keys, mark, publish, status_becomes, two_cells,
 };
@@ -55,6 +57,57 @@ pub(super) fn assert_restored_cell_does_not_pay_twice(kind: Kind) {
     // This payment takes the same way as the repeats would, and comes after them.
     one.post_events("marks", [pay(21)]).unwrap();
     assert_both_have(&broker, [&one, &two], 0..22);
+}
+
+/// Cell 1 does not get its forwarded events again, so its requests come back at other offsets.
+#[test]
+#[ignore = "broker"]
+fn the_tickets_of_a_restored_cell_stay_valid_with_and_without_their_deadlines() {
+    let broker = Broker::own(Kind::chosen_with_log(), "");
+    let [mut one, two] = ["1/2", "2/2"].map(|cell| broker.start_errands(cell));
+    let [asked, approver] = [1, 2].map(|cell| broker.keys_of(cell).remove(0));
+    let mut requests = Vec::new();
+    for number in 0..6 {
+        if number == 2 {
+            one.back_up();
+        }
+        let forwarded = json!({ "type": "other.v1", "key": approver, "data": {} });
+        one.post_events("helpers", [forwarded]).unwrap();
+        let help = json!({ "type": "help.v1", "key": asked, "data": { "key": asked } });
+        let path = "/v1/topics/helpers/events?reply_from=helpers&wait_ms=0";
+        requests.push(two.post(path, JSON, help.to_string()).unwrap().json::<Value>().unwrap());
+        wait_until(PATIENCE, || one.state_of("helpers", &asked)[number].is_string());
+    }
+    // This ticket is in an emitted event, which must not count as changed.
+    one.send_errand(&approver, json!({ "note": "forwarded" }));
+    assert_eq!(two.reply_to("errands", &errand(&asked, json!({ "delegate": approver }))), 7);
+    let tickets: Vec<String> = serde_json::from_value(one.state_of("helpers", &asked)).unwrap();
+
+    one.restore_backup();
+    let mut command = broker.cell_command(&one, "errands", "1/2");
+    command.env("TIDINGS_CELL__TOPICS", "errands,memos,helpers");
+    one.start(command);
+    wait_until(PATIENCE, || one.state_of("helpers", &asked)[5].is_string());
+    assert_ne!(one.state_of("helpers", &asked)[5], tickets[5], "the request has moved");
+    for (number, ticket) in tickets.iter().enumerate() {
+        let ticket = if number % 2 == 0 { ticket } else { ticket.rsplit_once('.').unwrap().0 };
+        let data = json!({ "key": approver, "ticket": ticket });
+        two.post_events(
+            "helpers",
+            [json!({ "type": "release.v1", "key": approver, "data": data })],
+        )
+        .unwrap();
+    }
+    for request in &requests {
+        let path = format!(
+            "/v1/topics/helpers/events/{}/reply?reply_from=helpers&id={}&wait_ms=1000",
+            request["offset"],
+            request["id"].as_str().unwrap()
+        );
+        becomes(2 * PATIENCE, json!(7), || two.json(&path)["reply"].take());
+    }
+    let problems = one.json("/v1/status")["problems"].to_string();
+    assert!(!problems.contains("recovery_differs") && !problems.contains("missed"), "{problems}");
 }
 
 #[test]

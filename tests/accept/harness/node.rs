@@ -171,6 +171,6 @@ pub(crate) fn post_events(
     Ok(response)
 }
 
-pub(super) fn is_ready(port: u16) -> bool {
+pub(crate) fn is_ready(port: u16) -> bool {
     RUNTIME.block_on(Connection::local(port).is_node_ready())
 }

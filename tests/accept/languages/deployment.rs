@@ -17,7 +17,7 @@ pub(super) const PATIENCE: Duration = secs(40);
 /// The keys of [`Deployment::publish_series`].
 const N_KEYS: u64 = 5;
 
-const PERMISSIONS: &str = "--consume jobs=jobs --consume accounts=accounts --consume audit=orders.* \
+pub(super) const PERMISSIONS: &str = "--consume jobs=jobs --consume accounts=accounts --consume audit=orders.* \
     --consume ledger=ledger --consume mirror=rows --publish copies --publish jobs \
     --consume newcomer=news --consume cache=prices --consume limited=calls --publish results --publish accounts \
     --consume trips=trips --consume hotels=hotels --consume shelves=shelves \
@@ -130,7 +130,9 @@ impl Deployment {
 
     pub(super) fn spawn_with_secret(&self, name: &str, secret_file: PathBuf) -> Process {
         let folder = &self.cluster.folder;
-        let mut command = self.program(name);
+        let addresses: Vec<_> =
+            self.program_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let mut command = program(self.language, name, &addresses);
         command.env("TIDINGS_CREDENTIAL_FILE", secret_file);
         command.envs(self.variables.iter().copied());
         command.env("TIDINGS_PROGRAM_VERSION", name);
@@ -141,26 +143,6 @@ impl Deployment {
     /// The output of the processes with this name.
     pub(super) fn log(&self, name: &str) -> String {
         text_of(self.cluster.folder.join(format!("{name}.log")))
-    }
-
-    fn program(&self, name: &str) -> Command {
-        let file = match name.split('-').next() {
-            Some("typical") => "typical_workflows",
-            Some("scripted") => "scripted_workflow",
-            _ => "program",
-        };
-        let over_http = |extension| {
-            let path = format!("tests/accept/languages/{file}.{extension}");
-            (script(&path), "TIDINGS_CLIENT__SERVER", "http://")
-        };
-        let (mut command, variable, scheme) = match self.language {
-            Language::Rust => (test_node("cases", ".".as_ref()), "TIDINGS_CONNECT", ""),
-            Language::Python => over_http("py"),
-            Language::TypeScript => over_http("mts"),
-        };
-        let addresses = self.program_ports.iter().map(|port| format!("{scheme}127.0.0.1:{port}"));
-        command.env(variable, addresses.collect::<Vec<_>>().join(","));
-        command
     }
 
     /// Asks one node after the other until one of them answers.
@@ -384,4 +366,25 @@ pub(super) fn job(id: &str, action: &str) -> Value {
 
 pub(super) fn deposit(id: &str, key: &str, amount: i64) -> Value {
     json!({"type": "deposit.v1", "id": id, "key": key, "data": {"key": key, "amount": amount}})
+}
+
+/// The command for the process with this name, which connects to these addresses.
+pub(super) fn program(language: Language, name: &str, addresses: &[String]) -> Command {
+    let file = match name.split('-').next() {
+        Some("typical") => "typical_workflows",
+        Some("scripted") => "scripted_workflow",
+        _ => "program",
+    };
+    let over_http = |extension| {
+        let path = format!("tests/accept/languages/{file}.{extension}");
+        (script(&path), "TIDINGS_CLIENT__SERVER", "http://")
+    };
+    let (mut command, variable, scheme) = match language {
+        Language::Rust => (test_node("cases", ".".as_ref()), "TIDINGS_CONNECT", ""),
+        Language::Python => over_http("py"),
+        Language::TypeScript => over_http("mts"),
+    };
+    let addresses = addresses.iter().map(|address| format!("{scheme}{address}"));
+    command.env(variable, addresses.collect::<Vec<_>>().join(","));
+    command
 }

@@ -165,3 +165,24 @@ pub(super) fn a_short_job_fails_over_quickly(language: Language) {
     drop(hold);
     assert_eq!(check_export(&it, "job"), 2);
 }
+
+/// Otherwise a rolling restart would leave all instances at one node.
+pub(super) fn an_instance_returns_to_its_node_after_a_restart(language: Language) {
+    let mut it = Deployment::on(&NODES, language);
+    it.program_ports.truncate(1);
+    let _exporter = it.start(["exporter"]);
+    let holds = begin_jobs(&it);
+    let hosts = || {
+        let instances = it.get("/v1/instances");
+        let joined =
+            items(&instances).iter().filter(|it| !items(&it["joined_services"]).is_empty());
+        joined.map(|instance| instance["address"] == "HTTP via n1").collect::<Vec<_>>()
+    };
+    signal(it.cluster.pid(NODES[0]), Signal::TERM);
+    becomes(PATIENCE, vec![false], hosts);
+    wait_until(PATIENCE, || it.cluster.stopped() == [NODES[0]]);
+    revive(&it, NODES[0]);
+    becomes(PATIENCE, vec![true], hosts);
+    drop(holds);
+    assert_each_started_once(&it);
+}

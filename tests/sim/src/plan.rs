@@ -467,6 +467,8 @@ impl Plan {
                 healthy_events_min: 1,
                 merged_keys_min: n.min(2) as usize,
                 window_events_min: if n == 3 { 64 } else { 4_096 },
+                small_event_bytes_max: if n == 2 { 256 } else { 32 << 10 },
+                overdraft_bytes_min: if n == 2 { 64 << 10 } else { 16 << 20 },
             },
         }
     }

@@ -274,6 +274,7 @@ open_enum! {
         Blocking = "blocking",
         InstanceLost = "instance_lost",
         InstanceSilent = "instance_silent",
+        NodeUnreached = "node_unreached",
         Restarting = "restarting",
         CannotStart = "cannot_start",
         Stopped = "stopped",

@@ -80,7 +80,18 @@ open_enum! {
         Draining = "draining",
         /// An event was cancelled, so interrupt its handler. The body is a `CancelNotice`.
         Cancel = "cancel",
+        /// The URLs of the cluster's nodes, at the start and after each change. The body is a `NodesNotice`.
+        Nodes = "nodes",
     }
+}
+
+/// The body of a `nodes` notice. Only a client that uses a node's own address gets it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct NodesNotice {
+    /// The cluster's ID, as in the header `tidings-cluster`.
+    pub cluster: String,
+    pub urls: Vec<String>,
 }
 
 /// The body of a `cancel` notice.

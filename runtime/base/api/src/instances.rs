@@ -37,6 +37,9 @@ pub struct InstanceInfo {
     /// How long a client has been silent, once that exceeds its `lease_ms` while its connection is still open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub silent_ms: Option<u64>,
+    /// The running nodes that a Rust instance cannot reach. It cannot work while one of them is the leader.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreached_nodes: Vec<String>,
     /// When the instance started, RFC 3339.
     pub started_at: Option<String>,
     /// The services that it has joined.

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 
 use crate::cluster::OverviewInfo;
-use crate::frames::{CancelNotice, ClientFrameHead, NodeFrameHead};
+use crate::frames::{CancelNotice, ClientFrameHead, NodeFrameHead, NodesNotice};
 use crate::problem::Problem;
 use crate::request::{BINARY, JSON};
 
@@ -115,6 +115,7 @@ impl Document {
         self.require_written_fields::<OverviewInfo>(&overview);
         self.component::<ClientFrameHead>();
         self.component::<CancelNotice>();
+        self.component::<NodesNotice>();
         let node_head = self.component::<NodeFrameHead>();
         self.require_written_fields::<NodeFrameHead>(&node_head);
         self.describe_untyped_parts();

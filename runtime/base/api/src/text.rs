@@ -1,4 +1,4 @@
-//! Formats times, and makes the data of users safe to show in terminals and suggested commands.
+//! Formats times, and makes the data of users safe to show in terminals.
 
 use std::time::Duration;
 
@@ -14,13 +14,18 @@ pub fn time_text(ms: u64) -> String {
 /// Escapes control characters, and characters that change the direction of text, as Rust does:
 /// `\n`, `\u{1b}`. A terminal would obey them. All other characters stay as they are.
 pub fn printable(text: &str) -> String {
+    escape_except(text, &[])
+}
+
+/// As [`printable`], but keeps line feeds and tabs.
+pub fn printable_lines(text: &str) -> String {
+    escape_except(text, &['\n', '\t'])
+}
+
+fn escape_except(text: &str, kept: &[char]) -> String {
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {
-        let changes_layout = matches!(
-            character,
-            '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
-        );
-        if character.is_control() || changes_layout {
+        if controls_terminal(character) && !kept.contains(&character) {
             shown.extend(character.escape_default());
         } else {
             shown.push(character);
@@ -29,14 +34,13 @@ pub fn printable(text: &str) -> String {
     shown
 }
 
-/// Quotes one word of a command line if a shell would change it.
-pub fn shell_quote(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/:@%+=,".contains(&byte);
-    // A shell expands a leading ~.
-    if !text.is_empty() && !text.starts_with('~') && text.bytes().all(is_plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
+/// Whether a terminal would obey this character, instead of showing it.
+pub fn controls_terminal(character: char) -> bool {
+    let changes_layout = matches!(
+        character,
+        '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
+    );
+    character.is_control() || changes_layout
 }
 
 #[cfg(test)]

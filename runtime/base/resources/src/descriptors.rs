@@ -10,7 +10,7 @@ use std::task::Poll;
 
 use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
-use rustix::process::{self, getrlimit};
+use rustix::process::{self, Rlimit, getrlimit, setrlimit};
 
 use crate::shortage::Resource;
 
@@ -38,6 +38,21 @@ pub fn is_exhausted(error: &io::Error) -> bool {
 pub fn limit() -> usize {
     let limit = getrlimit(process::Resource::Nofile).current;
     limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX)
+}
+
+/// Raises the soft limit as far as a node needs and the hard limit allows. Shells often start with 256 or 1,024.
+pub fn raise_limit() {
+    /// Older versions of macOS reject more than the second of these, whatever their hard limit.
+    const WANTED: [u64; 2] = [65_536, 10_240];
+    let Rlimit { current, maximum } = getrlimit(process::Resource::Nofile);
+    for wanted in WANTED.map(|wanted| wanted.min(maximum.unwrap_or(u64::MAX))) {
+        let raised = Rlimit { current: Some(wanted), maximum };
+        if current.is_none_or(|current| current >= wanted)
+            || setrlimit(process::Resource::Nofile, raised).is_ok()
+        {
+            return;
+        }
+    }
 }
 
 /// Fills all reserves as far as possible, and notes a shortage if no descriptor is free afterwards.

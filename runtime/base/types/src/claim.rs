@@ -47,6 +47,9 @@ pub enum ClaimKind {
     /// Its node is draining, so the event and its key wait for the client's next instance. A seek or a cancellation
     /// does not end the wait, because the handler may still be running.
     Keep,
+    /// Its node has gone silent, so the key waits this long for the client's next instance. Unlike `Keep`, it does not
+    /// prove that the instance still had the event. Since cluster version 2.
+    Hold { seconds: u8 },
 }
 
 /// The attempts that, according to the log, no other client can have taken over.

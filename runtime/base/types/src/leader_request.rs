@@ -53,7 +53,7 @@ pub struct CancelRuns {
 
 impl LeaderRequest {
     /// The first cluster version with this request. An older leader could not decode it.
-    pub const fn since(&self) -> ClusterVersion {
+    pub fn since(&self) -> ClusterVersion {
         match self {
             Self::Propose(command) => command.since(),
             Self::CancelScheduled { .. }

@@ -653,6 +653,8 @@ pub const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time that a stopping process may wait for running handlers.
 pub const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// How long an instance without a leader stays ready. A failover takes less, also with relaxed timeouts.
+pub const LEADERLESS_READY_MAX: Duration = Duration::from_secs(10);
 /// How long a leader keeps [claimed](crate::claim) events and their keys for their client.
 pub const CLAIM_KEPT_FOR: Duration = Duration::from_secs(60);
 /// The claimed events of all groups. Each group has a [fair quota](crate::fair_quota) of them.

@@ -7,6 +7,7 @@
 //! A ticket is no secret and gives no right: the replicated state knows which groups may answer, and until when. The
 //! check only finds a ticket that was cut or edited, and the deadline only lets a handler see that it comes too late.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
@@ -86,6 +87,22 @@ impl Ticket {
     }
 }
 
+/// A payload in which each ticket is replaced by its request's identity. A restored cell gives the same request
+/// another position.
+pub fn without_positions(payload: &[u8]) -> Cow<'_, [u8]> {
+    const NAME_CHARS: usize = PREFIX.len() + ((FIELD_BYTES + size_of::<u32>()) * 4).div_ceil(3);
+    let mut replaced = Cow::Borrowed(payload);
+    for (at, window) in payload.windows(NAME_CHARS).enumerate() {
+        if window.starts_with(PREFIX.as_bytes())
+            && let Some(ticket) = str::from_utf8(window).ok().and_then(Ticket::read)
+            && let Some(name) = replaced.to_mut().get_mut(at..at + NAME_CHARS)
+        {
+            name.copy_from_slice(format!("{:0NAME_CHARS$}", ticket.identity).as_bytes());
+        }
+    }
+    replaced
+}
+
 impl FromStr for Ticket {
     type Err = BadTicket;
 
@@ -122,6 +139,17 @@ mod tests {
             assert_eq!(Ticket::parse(&ticket.to_string()), Ok(Some(ticket)));
         }
         assert_eq!(Ticket::parse(VOID_TICKET), Ok(None));
+    }
+
+    #[test]
+    fn payloads_whose_tickets_differ_only_in_their_positions_are_equal() {
+        let payload = |ticket: Ticket| format!(r#"{{"a":"{ticket}","b":["t1.x","{ticket}"]}}"#);
+        let first = ticket(Some(5));
+        let moved = Ticket { position: TopicOffset::new(TopicId::new(1), Offset::new(9)), ..first };
+        let [first, moved, other] = [first, moved, Ticket { identity: 1, ..first }]
+            .map(|ticket| without_positions(payload(ticket).as_bytes()).into_owned());
+        assert_eq!(first, moved);
+        assert_ne!(first, other);
     }
 
     #[test]

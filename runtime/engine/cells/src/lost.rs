@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::layout::headers::{CAUSE, SOURCE};
 use tidings_types::layout::records::Event;
+use tidings_types::ticket::without_positions;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The most events that are remembered, which take about 300 MiB.
@@ -63,7 +64,7 @@ pub(crate) fn cause_hash(id: &str) -> u64 {
 }
 
 fn content_of(event: &Event) -> u64 {
-    hash(&[event.kind().as_bytes(), event.key(), event.payload()])
+    hash(&[event.kind().as_bytes(), event.key(), &without_positions(event.payload())])
 }
 
 fn hash(fields: &[&[u8]]) -> u64 {

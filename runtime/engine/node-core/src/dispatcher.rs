@@ -72,6 +72,7 @@ use tidings_types::id::{GroupId, NodeId, Token, TopicId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::row::RowTimer;
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
+use tidings_types::name::CredentialName;
 use tidings_types::offset::TopicOffset;
 use tidings_types::store::{StoreWrite, Table};
 use tidings_types::version::ClusterVersion;
@@ -81,6 +82,7 @@ use crate::dispatcher::events::tracked_events::Stage;
 use crate::dispatcher::failures::poison_turns::PoisonTurns;
 use crate::dispatcher::failures::reservations::ReservedProcesses;
 use crate::dispatcher::fairness::budget::Budget;
+use crate::dispatcher::fairness::overdraft::{Demand, Overdraft};
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::outcomes::pending_proposals::PendingProposals;
 use crate::dispatcher::turn::{BatchIds, Sessions, TurnContext};
@@ -115,6 +117,9 @@ pub struct Dispatcher {
     /// The memory that all groups share, and how much of it they use.
     pools: Budget,
     used: Budget,
+    /// The sections that all scans have fetched. They get as much memory as the overdraft.
+    fetched_bytes: usize,
+    overdraft: Overdraft,
     limits: BatchLimits,
     version: ClusterVersion,
     /// The time of the current turn.
@@ -174,6 +179,8 @@ impl Dispatcher {
             removed_nodes: Vec::new(),
             pools: Budget { payload_bytes: PAYLOAD_BYTES_DEFAULT, n_events: TRACKED_POOL_EVENTS },
             used: Budget::default(),
+            fetched_bytes: 0,
+            overdraft: Overdraft::default(),
             limits: BatchLimits::default(),
             version: ClusterVersion::FIRST,
             now: Clocks::default(),
@@ -251,6 +258,8 @@ impl Dispatcher {
         self.reserved = ReservedProcesses::default();
         self.held_keys = HeldKeys::default();
         self.used = Budget::default();
+        self.fetched_bytes = 0;
+        self.overdraft = Overdraft::default();
         self.dirty.clear();
         self.wakes.clear();
     }
@@ -532,6 +541,8 @@ impl Dispatcher {
         self.dirty.retain(|dirty| *dirty != group);
         if let Some(removed) = self.groups.remove(&group) {
             self.used = self.used - removed.scheduler.usage();
+            self.fetched_bytes -= removed.fetched_bytes;
+            self.overdraft.remove(group);
             let callers = removed.commits.callers().into_iter();
             self.outbox.replies.extend(callers.map(|token| (token, Err(CommandFailure::Unknown))));
         }
@@ -556,11 +567,13 @@ impl Dispatcher {
     fn apply_effect(&mut self, effect: &Effect) {
         match effect {
             Effect::Accepted(accepted) => {
+                // Groups that fall behind must not take the read-ahead of all others.
+                let may_keep = self.fetched_bytes < self.overdraft_bytes() / 2;
                 let subscribers = self.subscribers.get(&accepted.offset_range.topic);
                 for &group in subscribers.into_iter().flatten() {
                     if let Some(found) = self.groups.get_mut(&group) {
                         let is_served = found.members.can_deliver(&self.sessions);
-                        found.scan.accept(accepted, is_served);
+                        found.scan.accept(accepted, is_served && may_keep);
                         found.scheduler.note_appended(&accepted.records);
                         if found.mark_dirty() {
                             self.dirty.push(group);
@@ -658,6 +671,7 @@ impl Dispatcher {
         change: impl FnOnce(&mut GroupDispatcher, &mut TurnContext<'_>) -> T,
     ) -> T {
         self.mark_dirty(group);
+        let read_ahead_bytes_max = self.overdraft_bytes();
         let Self {
             groups,
             proposals,
@@ -673,7 +687,8 @@ impl Dispatcher {
         let found = groups.get_mut(&group).expect("just marked");
         let others = self.used - found.scheduler.usage();
         let budget = self.pools.share(others);
-        found.scheduler.start_turn(now_ms, mono_ms, budget);
+        self.fetched_bytes -= found.fetched_bytes;
+        found.scheduler.start_turn(now_ms, mono_ms, budget, self.limits.small_event_bytes_max);
         let mut turn = TurnContext {
             group,
             now_ms,
@@ -682,6 +697,7 @@ impl Dispatcher {
             batch_ids,
             sessions,
             budget,
+            is_read_ahead_full: self.fetched_bytes >= read_ahead_bytes_max,
             limits: self.limits,
             may_merge: self.version >= ClusterVersion::SECOND,
             poison_turns,
@@ -691,6 +707,14 @@ impl Dispatcher {
         };
         let result = change(found, &mut turn);
         self.used = others + found.scheduler.usage();
+        found.fetched_bytes = found.scan.fetched_bytes();
+        self.fetched_bytes += found.fetched_bytes;
+        let demand = Demand {
+            in_flight_bytes: found.scheduler.events().delivered_bytes(),
+            has_permit: found.scheduler.has_permit(),
+            wants_permit: found.wants_permit,
+        };
+        self.overdraft.update(group, demand);
         result
     }
 
@@ -711,9 +735,36 @@ impl Dispatcher {
                 self.wake_poison_events();
             }
             self.wake_for_isolations();
+            self.grant_permits();
             if self.dirty.is_empty() {
                 return;
             }
+        }
+    }
+
+    fn overdraft_bytes(&self) -> usize {
+        self.pools.payload_bytes.max(self.limits.overdraft_bytes_min)
+    }
+
+    /// Notes the credential with which a group runs; `None` if it runs without one.
+    pub(crate) fn set_credential(&mut self, group: GroupId, credential: Option<CredentialName>) {
+        if self.groups.contains_key(&group) {
+            self.overdraft.set_owner(group, credential);
+            self.mark_dirty(group);
+        }
+    }
+
+    fn grant_permits(&mut self) {
+        /// The memory for large events that have used a permit, and wait for something else, such as a rate limit.
+        const HELD_BACK_BYTES_MAX: usize = 32 << 20;
+        let bytes_max = self.pools.payload_bytes + self.overdraft_bytes();
+        while self.used.payload_bytes < 2 * bytes_max + HELD_BACK_BYTES_MAX
+            && let Some(group) = self.overdraft.next(bytes_max)
+        {
+            self.with_group(group, |found, _| {
+                found.wants_permit = false;
+                found.scheduler.grant_permit();
+            });
         }
     }
 

@@ -6,8 +6,9 @@ use bytes::Bytes;
 use tidings_core::Input;
 use tidings_log::Persisted;
 use tidings_replica::MembershipChange;
+use tidings_types::claim::Claim;
 use tidings_types::erasure::ErasureScope;
-use tidings_types::id::{GroupId, NodeId};
+use tidings_types::id::{GroupId, NodeId, ProcessId};
 use tidings_types::layout::Malformed;
 use tidings_types::layout::key_transactions::RowWrite;
 use tidings_types::layout::row::Row;
@@ -39,6 +40,8 @@ pub enum NodeInput<R> {
     Gathered,
     /// Callers at this follower wait for committed entries, so a leader tells it of commits without a delay.
     FollowerWaits(NodeId),
+    /// Another node lists the long jobs of an instance that it hosts.
+    LongJobs { group: GroupId, instance: ProcessId, claims: Vec<Claim> },
     /// Whether the process is close to its memory budget.
     LowOnMemory(bool),
     /// Transfers leadership to another replica, because this node is about to stop.

@@ -43,6 +43,8 @@ pub mod dispatcher;
 
 mod failure_detector;
 
+mod long_jobs;
+
 mod jobs;
 
 mod process;

@@ -66,6 +66,7 @@ use crate::failure_detector::FailureDetector;
 use crate::input::NodeInput;
 use crate::jobs::{JobId, JobRunner};
 use crate::key_edit::KeyEdit;
+use crate::long_jobs::LongJobs;
 use crate::output::NodeOutput;
 use crate::process::connected_peers::ConnectedPeers;
 use crate::process::instance_monitor::InstanceMonitor;
@@ -140,12 +141,17 @@ struct Delivery {
     dispatcher: Dispatcher,
     /// The failure detector; `None` if there are no other processes.
     detector: Option<FailureDetector>,
+    long_jobs: LongJobs,
     /// When the last process of this node is removed from the groups that this process has not
     /// joined. `None` if that is done, or if the failure detector does it.
     leave_former_at: Option<Duration>,
     reader: Reader,
     /// The reads of the dispatcher that the driver has not finished.
     n_reads: usize,
+    /// The reads of stored events that wait until fewer are under way.
+    waiting_reads: VecDeque<EventRead>,
+    /// The reads of stored events whose results have not arrived.
+    n_event_reads: usize,
     /// Pending delivery work, in order.
     work: VecDeque<Work>,
     /// The number of [`Work::MemberTurn`] in `work`.
@@ -218,7 +224,10 @@ impl<R> NodeProcess<R> {
             detector: timeout_factor.map(FailureDetector::new),
             leave_former_at: timeout_factor.is_none().then(|| now.mono + FORMER_GROUPS_AFTER),
             reader: replica.reader(),
+            long_jobs: LongJobs::default(),
             n_reads: 0,
+            waiting_reads: VecDeque::new(),
+            n_event_reads: 0,
             work: VecDeque::new(),
             n_member_turns: 0,
             is_advance_queued: false,
@@ -331,6 +340,9 @@ impl<R> NodeProcess<R> {
             }
             NodeInput::FollowerWaits(follower) => {
                 self.turn_replica(now, ReplicaInput::FollowerWaits(follower), out);
+            }
+            NodeInput::LongJobs { group, instance, claims } => {
+                self.delivery.long_jobs.set(now.mono, group, instance, claims);
             }
             NodeInput::TransferLeadership { to } => {
                 self.turn_replica(now, ReplicaInput::TransferLeadership { to }, out);

@@ -31,6 +31,7 @@ pub mod test_time;
 
 use std::any::Any;
 use std::fmt;
+use std::net::SocketAddr;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,14 +48,17 @@ use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::id::NodeId;
 use tidings_types::limits::LEADER_WAIT_MAX;
+use tidings_types::memory_scale::{FULL_SCALE_BYTES, MEMORY_BUDGET_BYTES_MIN};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::seam::millis;
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::credentials::refused_services::RefusedServices;
 use crate::handle::parts::ServerParts;
 use crate::instances::port::Port;
-use crate::peers::{HTTP_TIMEOUT, RequestHandler};
+use crate::peers::endpoints::KnownEndpoints;
+use crate::peers::{HTTP_TIMEOUT, RequestHandler, ToPeers};
 use crate::replica::progress::Progress;
 use crate::storage::reader::EventReader;
 
@@ -89,6 +93,7 @@ impl NodeHandle {
             process: self.process.clone(),
             replica: Arc::clone(&self.parts.replica),
             instances: Arc::clone(&self.parts.instances),
+            endpoints: self.endpoints(),
         }
     }
 
@@ -247,6 +252,25 @@ impl NodeHandle {
     pub fn set_http_handler(&self, handler: RequestHandler) {
         // The node has one gateway.
         let _ = self.parts.peers.http.set(handler);
+    }
+
+    /// Tells the other nodes, and through them their clients, where this node serves HTTP.
+    pub fn announce_http(&self, address: SocketAddr, has_tls: bool) {
+        self.parts.peers.address.tell(ToPeers::ServesHttp { address, has_tls });
+    }
+
+    /// The memory that this node's process should stay within.
+    pub fn memory_budget_bytes(&self) -> usize {
+        match self.parts.metrics.memory_budget_bytes.get() {
+            // A node in a test has no monitors.
+            0 => FULL_SCALE_BYTES,
+            n_bytes => (n_bytes as usize).max(MEMORY_BUDGET_BYTES_MIN),
+        }
+    }
+
+    /// Where clients reach the nodes.
+    pub fn endpoints(&self) -> watch::Receiver<KnownEndpoints> {
+        self.parts.peers.endpoints.subscribe()
     }
 }
 

@@ -301,6 +301,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
             "node.memory is larger than the available memory, so the budget is limited to what is available"
         );
     }
+    descriptors::raise_limit();
     descriptors::fill_reserves();
     let threads = NodeThreads::start(options.cluster.is_some());
     let threads = threads.map_err(|error| system("starting the node's threads", &error))?;

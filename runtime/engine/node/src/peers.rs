@@ -1,10 +1,12 @@
 //! The other nodes of the cluster: the requests that this node sends to them, and the requests that it answers.
 
 pub(crate) mod answers;
+pub mod endpoints;
 pub(crate) mod leaving;
 pub(crate) mod watchdog;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -15,7 +17,7 @@ use ractor::RpcReplyPort;
 use serde::{Deserialize, Serialize};
 use tidings_actors::cluster::BoxFuture;
 use tidings_actors::messages::address::Address;
-use tidings_actors::messages::peer_message::{PeerReply, PeerRequest};
+use tidings_actors::messages::peer_message::{PeerMessage, PeerReply, PeerRequest};
 use tidings_actors::messages::pending_requests::PeerResult;
 use tidings_actors::messages::rpc::{Rpc, RpcRequest, rpc};
 use tidings_link::cluster::{Carrier, LinkInfo};
@@ -27,6 +29,8 @@ use tidings_types::seam::Clock;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tracing::warn;
+
+use crate::peers::endpoints::EndpointTable;
 
 /// The timeout of a forwarded HTTP request. The leader may need one call to answer an HTTP request, and its own refusal
 /// must arrive.
@@ -63,6 +67,10 @@ pub(crate) enum ToPeers {
     Frame(Bytes),
     /// Asks one other node.
     Ask(NodeId, PeerRequest, RpcReplyPort<PeerResult>),
+    /// Sends a message of cluster version 2 to each linked node that understands it.
+    Broadcast(PeerMessage),
+    /// The HTTP server has started on this address.
+    ServesHttp { address: SocketAddr, has_tls: bool },
     /// Asks for a reply once no linked process needs this node to shut down.
     WaitForLeaving(RpcReplyPort<()>),
 }
@@ -76,6 +84,7 @@ pub(crate) struct Peers {
     pub(crate) http: OnceLock<RequestHandler>,
     /// Serves the RPCs that the node itself does not know.
     pub(crate) admin: OnceLock<RpcHandler>,
+    pub(crate) endpoints: EndpointTable,
     halted: Mutex<BTreeMap<NodeId, String>>,
     repairing: Mutex<BTreeMap<NodeId, String>>,
     clock: Arc<dyn Clock>,
@@ -92,6 +101,7 @@ impl Peers {
             carrier,
             http: OnceLock::new(),
             admin: OnceLock::new(),
+            endpoints: EndpointTable::default(),
             halted: Mutex::default(),
             repairing: Mutex::default(),
             clock,

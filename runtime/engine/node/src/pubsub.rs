@@ -149,7 +149,7 @@ impl NodeRole {
         };
         let mut outputs = Vec::new();
         let core = NodeProcess::new(core_parts, driver.clocks.now(), &mut outputs);
-        Self {
+        let role = Self {
             driver,
             node,
             core,
@@ -163,7 +163,9 @@ impl NodeRole {
             n_removed: 0,
             awaiting_commits_at: None,
             stall: None,
-        }
+        };
+        role.set_own_endpoints(None);
+        role
     }
 
     fn receive_for_replica(&mut self, message: ToReplica) {

@@ -27,7 +27,9 @@ use crate::rpcs::nodes::{ContinueWithout, DescribeNode, Drain};
 use crate::view::backlog::{backlog_info, first_waiting};
 use crate::view::instance::{InstanceView, OpenInstance};
 use crate::view::leader::judge;
-use crate::view::{ClusterView, LocalView, PeerView, VIEW_TIMEOUT, disk_space_state, node_role};
+use crate::view::{
+    ClusterView, LocalView, PeerView, VIEW_TIMEOUT, disk_space_state, node_role, unreached_nodes,
+};
 
 /// Time limit of a transfer of leadership, which takes a few round trips.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -196,7 +198,7 @@ impl Cluster<'_> {
     /// As [`Cluster::view`], but each node describes only the groups and topics within a scope.
     pub(crate) async fn view_of(self, scope: Scope) -> Result<ClusterView, CallError> {
         let mut nodes = self.node_views(&scope).await?;
-        let instances = match nodes
+        let mut instances = match nodes
             .iter_mut()
             .find(|view| view.leads())
             .and_then(|leader| leader.instances.take())
@@ -204,6 +206,9 @@ impl Cluster<'_> {
             Some(instances) => instances,
             None => self.instance_views(&scope).await?,
         };
+        for InstanceView { info, .. } in &mut instances {
+            info.unreached_nodes = unreached_nodes(&nodes, &info.id);
+        }
         Ok(ClusterView { nodes, instances })
     }
 
@@ -327,6 +332,10 @@ impl Cluster<'_> {
             problems.retain(|it| it.kind != ProblemKind::DiskSlow);
         }
         let uptime_ms = millis(report.uptime);
+        let connected = (*scope == Scope::Everything).then(|| {
+            let instances = self.reports.connected_instances().into_iter();
+            instances.map(|(id, age)| (id.to_string(), millis(age))).collect()
+        });
         Ok(LocalView {
             link: LinkView::of(self.node),
             node: NodeInfo {
@@ -362,6 +371,7 @@ impl Cluster<'_> {
             members,
             is_disk_outlier: self.node.condition().is_disk_outlier(),
             linked: report.links.iter().filter(|link| link.is_up).map(|link| link.peer).collect(),
+            connected,
         })
     }
 }

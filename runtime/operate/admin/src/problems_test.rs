@@ -423,7 +423,7 @@ fn with_large_state(key: &str) -> ServiceInfo {
 #[test]
 fn a_large_state_names_its_key() {
     for (key, command) in
-        [("a b", "tidings state get sellers 'a b'"), ("-a", "tidings service show sellers")]
+        [("a b", "tidings state get sellers 'a b'"), ("-a", "tidings state get -- sellers -a")]
     {
         let [found]: [ProblemInfo; 1] =
             problems(&nodes(ALL_UP), &[], &[with_large_state(key)], &[]).try_into().unwrap();

@@ -69,6 +69,31 @@ pub(crate) struct LocalView {
     pub(crate) is_disk_outlier: bool,
     /// The nodes to which it has a link.
     pub(crate) linked: Vec<NodeId>,
+    /// The Rust instances that are connected to it, each with the age of its connection in milliseconds. `None` in a
+    /// view of less than everything, and from a node of tidings 0.1.
+    pub(crate) connected: Option<BTreeMap<String, u64>>,
+}
+
+/// The running nodes that an instance has had time to reach, and has not reached.
+pub(crate) fn unreached_nodes(views: &[LocalView], instance: &str) -> Vec<String> {
+    /// An instance dials each second, and a load balancer needs several tries to lead it to each node.
+    const DIAL_MS: u64 = 10_000;
+    let mut oldest_ms = 0;
+    let mut unreached = Vec::new();
+    for LocalView { node, connected, .. } in views {
+        let Some(connected) = connected else { continue };
+        if node.state != NodeState::Up || node.instances_address.is_none() {
+            continue;
+        }
+        match connected.get(instance) {
+            Some(&age_ms) => oldest_ms = oldest_ms.max(age_ms),
+            None if node.uptime_ms >= DIAL_MS && node.drain.is_none() => {
+                unreached.push(node.name.clone());
+            }
+            None => {}
+        }
+    }
+    if oldest_ms >= DIAL_MS { unreached } else { Vec::new() }
 }
 
 /// The last view that a peer has sent. It is kept while the peer is unreachable.
@@ -118,6 +143,7 @@ impl LocalView {
             link: self.link.clone(),
             members: self.members.clone(),
             linked: self.linked.clone(),
+            connected: None,
             is_disk_outlier: self.is_disk_outlier,
         }
     }

@@ -12,6 +12,7 @@ use tidings_actors::publish::RawPublisher;
 use tidings_admin::{Admin, CellScope};
 use tidings_api::routes::Route;
 use tidings_api::{AuditRecord, Endpoint, HasBody};
+use tidings_node::credentials::quotas::Reservation;
 use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::Leases;
 use tidings_types::quota::Quota;
@@ -22,8 +23,9 @@ use crate::body::{BodyBudget, HeldMemory, RequestBody};
 use crate::caller::Caller;
 use crate::event_request::parse_object;
 use crate::identity::Identity;
-use crate::limits::{BODIES_BYTES_MAX, COMMAND_BYTES_MAX};
+use crate::limits::{BODIES_BYTES_MAX, CLIENT_MEMORY_FRACTION, COMMAND_BYTES_MAX};
 use crate::live::Live;
+use crate::memory_pool::MemoryPool;
 use crate::params::{demand_json, query};
 use crate::problem::Problem;
 
@@ -73,6 +75,8 @@ struct Shared {
     admin: Arc<Admin>,
     publisher: RawPublisher,
     budget: BodyBudget,
+    scratch: MemoryPool,
+    responses: MemoryPool,
     live: Live,
     leases: Leases,
 }
@@ -87,9 +91,14 @@ impl Api {
     pub(crate) fn new(admin: Arc<Admin>) -> Self {
         let publisher = admin.node().publisher();
         let live = Live::new(Arc::clone(&admin));
-        let budget = BodyBudget::default();
+        let n_bytes = admin.node().memory_budget_bytes() / CLIENT_MEMORY_FRACTION;
+        let budget = BodyBudget::new(n_bytes.min(BODIES_BYTES_MAX));
+        let scratch = MemoryPool::new("running requests", n_bytes);
+        let responses = MemoryPool::new("unread responses", n_bytes);
         let leases = Leases::new(admin.node().clone());
-        Self { shared: Arc::new(Shared { admin, publisher, budget, live, leases }) }
+        Self {
+            shared: Arc::new(Shared { admin, publisher, budget, scratch, responses, live, leases }),
+        }
     }
 
     pub(crate) fn handle(&self) -> &NodeHandle {
@@ -119,17 +128,33 @@ impl Api {
         body: Body,
         n_bytes_max: usize,
     ) -> Result<RequestBody, Problem> {
-        let node = self.handle();
-        let reserve = |name| node.quotas().reservation(name, Quota::RequestBytes, BODIES_BYTES_MAX);
-        let quota = caller.credential().map(reserve);
-        caller.until_revoked(node, self.shared.budget.read(body, n_bytes_max, quota)).await?
+        let reading = self.shared.budget.read(body, n_bytes_max, self.quota_of(caller));
+        caller.until_revoked(self.handle(), reading).await?
     }
 
     /// An empty part of the memory for bodies, which can grow within the caller's quota.
     pub(crate) fn memory_of(&self, caller: &Caller) -> HeldMemory {
-        let quotas = self.handle().quotas();
-        let reserve = |name| quotas.reservation(name, Quota::RequestBytes, BODIES_BYTES_MAX);
-        self.shared.budget.memory(caller.credential().map(reserve))
+        self.shared.budget.memory(self.quota_of(caller))
+    }
+
+    /// An empty part of a credential's quota of the memory for bodies; `None` for an operator.
+    pub(crate) fn quota_of(&self, caller: &Caller) -> Option<Reservation> {
+        let capacity = self.shared.budget.capacity();
+        Some(self.handle().quotas().reservation(
+            caller.credential()?,
+            Quota::RequestBytes,
+            capacity,
+        ))
+    }
+
+    /// The memory for parsed batches, and for responses that are being built.
+    pub(crate) fn scratch(&self) -> &MemoryPool {
+        &self.shared.scratch
+    }
+
+    /// The memory for responses that their clients have not read.
+    pub(crate) fn responses(&self) -> &MemoryPool {
+        &self.shared.responses
     }
 
     /// Reads the JSON body of a command.

@@ -1,7 +1,7 @@
 //! Reads request bodies within bounds: size, time, the memory of all bodies, and a credential's quota of it.
 //!
-//! A body whose declared length is too large is refused before it is read. Memory is counted as
-//! bytes arrive, so a client that declares much and sends little does not hold the budget.
+//! A body whose declared length is too large is refused before it is read. Memory is counted in
+//! proportion to what has arrived, so a client that declares much and sends little does not hold the budget.
 
 use std::sync::Arc;
 
@@ -16,13 +16,20 @@ use tidings_types::limits::EVENT_BYTES_MAX;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use crate::limits::BODIES_BYTES_MAX;
+use crate::limits::UNCOUNTED_BYTES_MAX;
 use crate::problem::Problem;
+
+/// Large bodies leave this fraction of the budget to small ones, such as heartbeats.
+const SMALL_FRACTION: usize = 8;
+/// A body takes memory for up to this many times the bytes that have arrived. In a crowd, a few bodies are then
+/// completed, where all would be refused halfway.
+const AHEAD_FACTOR: usize = 8;
 
 /// The memory budget that all bodies share. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct BodyBudget {
     free: Arc<Semaphore>,
+    capacity: usize,
 }
 
 /// A complete body; returns its memory to the budget when dropped.
@@ -40,13 +47,31 @@ pub(crate) struct HeldMemory {
     quota: Option<Reservation>,
 }
 
-impl Default for BodyBudget {
-    fn default() -> Self {
-        Self { free: Arc::new(Semaphore::new(BODIES_BYTES_MAX)) }
-    }
-}
-
 impl BodyBudget {
+    pub(crate) fn new(capacity: usize) -> Self {
+        Self { free: Arc::new(Semaphore::new(capacity)), capacity }
+    }
+
+    pub(crate) const fn capacity(&self) -> usize {
+        self.capacity
+    }
+
+    /// Fails unless a holder of `n_held` bytes can take `n_added` more. Large holders leave a part to small ones.
+    fn check_room(&self, n_held: usize, n_added: usize) -> Result<(), Problem> {
+        let is_small = n_held + n_added <= UNCOUNTED_BYTES_MAX;
+        let n_kept = if is_small { 0 } else { self.capacity / SMALL_FRACTION };
+        if n_added + n_kept <= self.free.available_permits() {
+            Ok(())
+        } else {
+            Err(self.exhausted())
+        }
+    }
+
+    fn exhausted(&self) -> Problem {
+        let detail = format!("request bodies already use all of {} bytes", self.capacity);
+        Problem::new(error_codes::TOO_MANY_REQUESTS, detail)
+    }
+
     /// Reads a body of at most `bytes_max`. If its sender has a credential, the bytes are added to `quota`.
     ///
     /// # Errors
@@ -63,6 +88,7 @@ impl BodyBudget {
         if usize::try_from(n_declared).map_or(true, |n_bytes| n_bytes > bytes_max) {
             return Err(too_large(n_declared, bytes_max));
         }
+        self.check_room(0, n_declared as usize)?;
         match timeout(BODY_TIMEOUT, self.collect(body, bytes_max, quota)).await {
             Ok(request_body) => request_body,
             Err(_) => {
@@ -88,15 +114,18 @@ impl BodyBudget {
             if n_bytes > bytes_max {
                 return Err(too_large(n_bytes as u64, bytes_max));
             }
-            request_body.memory.grow(data.len())?;
+            let n_held = request_body.memory.n_bytes();
+            if n_bytes > n_held {
+                let n_declared = n_bytes + body.size_hint().lower() as usize;
+                request_body.memory.grow(n_declared.min(AHEAD_FACTOR * n_bytes) - n_held)?;
+            }
             // Most bodies arrive in one piece, which needs no copy.
             if request_body.bytes.is_empty() && joined.is_empty() {
                 request_body.bytes = data;
                 continue;
             }
-            if joined.is_empty() {
-                joined.extend_from_slice(&std::mem::take(&mut request_body.bytes));
-            }
+            joined.reserve(request_body.memory.n_bytes() - joined.len());
+            joined.extend_from_slice(&std::mem::take(&mut request_body.bytes));
             joined.extend_from_slice(&data);
         }
         if !joined.is_empty() {
@@ -132,10 +161,8 @@ impl HeldMemory {
     pub(crate) fn grow(&mut self, n_bytes: usize) -> Result<(), Problem> {
         let n_permits = u32::try_from(n_bytes).unwrap_or(u32::MAX);
         let free = Arc::clone(&self.budget.free);
-        let permit = free.try_acquire_many_owned(n_permits).map_err(|_| {
-            let detail = format!("request bodies already use all of {BODIES_BYTES_MAX} bytes");
-            Problem::new(error_codes::TOO_MANY_REQUESTS, detail)
-        })?;
+        self.budget.check_room(self.n_bytes(), n_bytes)?;
+        let permit = free.try_acquire_many_owned(n_permits).map_err(|_| self.budget.exhausted())?;
         self.quota.iter_mut().try_for_each(|quota| quota.grow(n_bytes))?;
         match &mut self.permit {
             Some(held) => held.merge(permit),
@@ -164,13 +191,16 @@ mod tests {
     use std::pin::Pin;
     use std::task::{Context, Poll};
 
-    use hyper::body::Frame;
+    use hyper::body::{Frame, SizeHint};
 
     use super::*;
+    use crate::limits::BODIES_BYTES_MAX;
 
-    /// A chunked body without a declared length, which then ends or stalls.
+    /// A body in pieces, which then ends or stalls.
     struct Pieces {
         pieces: VecDeque<Bytes>,
+        /// The declared bytes that have not arrived; 0 for a chunked body.
+        n_declared: u64,
         ends: bool,
     }
 
@@ -183,21 +213,30 @@ mod tests {
             _: &mut Context<'_>,
         ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
             match self.pieces.pop_front() {
-                Some(piece) => Poll::Ready(Some(Ok(Frame::data(piece)))),
+                Some(piece) => {
+                    self.n_declared = self.n_declared.saturating_sub(piece.len() as u64);
+                    Poll::Ready(Some(Ok(Frame::data(piece))))
+                }
                 None if self.ends => Poll::Ready(None),
                 None => Poll::Pending,
             }
+        }
+
+        fn size_hint(&self) -> SizeHint {
+            let mut hint = SizeHint::new();
+            hint.set_lower(self.n_declared);
+            hint
         }
     }
 
     fn pieces(pieces: &[&'static str], ends: bool) -> Body {
         let pieces = pieces.iter().map(|piece| Bytes::from_static(piece.as_bytes())).collect();
-        Body::new(Pieces { pieces, ends })
+        Body::new(Pieces { pieces, n_declared: 0, ends })
     }
 
     #[tokio::test(start_paused = true)]
     async fn bodies_are_joined_and_bounded() {
-        let budget = BodyBudget::default();
+        let budget = BodyBudget::new(BODIES_BYTES_MAX);
         let body = budget.read(pieces(&["ab", "", "cd", "e"], true), 5, None).await.unwrap();
         assert_eq!(body.bytes, "abcde");
         assert_eq!(budget.free.available_permits(), BODIES_BYTES_MAX - 5);
@@ -218,10 +257,23 @@ mod tests {
         assert_eq!(budget.free.available_permits(), BODIES_BYTES_MAX);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_body_holds_memory_in_proportion_to_what_has_arrived() {
+        let budget = BodyBudget::new(1_000);
+        for (n_declared, n_held) in [(500, 2 * AHEAD_FACTOR), (10, 10)] {
+            let pieces = [Bytes::from_static(b"ab")].into();
+            let body = Body::new(Pieces { pieces, n_declared, ends: false });
+            let (_, n_free) = tokio::join!(biased; budget.read(body, 500, None), async {
+                budget.free.available_permits()
+            });
+            assert_eq!(n_free, 1_000 - n_held);
+        }
+    }
+
     /// The budget bounds all bodies together: with nearly all of it in use, one more is refused.
     #[tokio::test]
     async fn bodies_share_one_memory() {
-        let budget = BodyBudget::default();
+        let budget = BodyBudget::new(BODIES_BYTES_MAX);
         let n_held = u32::try_from(BODIES_BYTES_MAX - 1).unwrap();
         let held = Arc::clone(&budget.free).try_acquire_many_owned(n_held).unwrap();
         let refused = budget.read(Body::from("ab"), 5, None).await.unwrap_err();

@@ -108,7 +108,7 @@ impl EventRequest<'_> {
 
 /// Parses a body of one event.
 pub(crate) fn read_one(body: &[u8]) -> Result<EventRequest<'_>, Problem> {
-    read_object(utf8(body, false)?, 0)
+    read_object(without_mark(utf8(body, false)?), 0)
 }
 
 /// Parses a body of one event per line and skips empty lines.
@@ -116,9 +116,20 @@ pub(crate) fn read_one(body: &[u8]) -> Result<EventRequest<'_>, Problem> {
 /// # Errors
 /// On the first bad line; then no event of the body is accepted.
 pub(crate) fn read_lines(body: &[u8]) -> Result<Vec<EventRequest<'_>>, Problem> {
-    let lines = utf8(body, true)?.split('\n').zip(1..);
-    let full = lines.filter(|(line, _)| !line.trim_ascii().is_empty());
-    let events = full.map(|(line, at)| read_object(line, at)).collect::<Result<Vec<_>, _>>()?;
+    /// No stored event is shorter, so a batch with more events is too large whatever they are.
+    const EVENTS_MAX: usize = REQUEST_ENCODED_BYTES_MAX / 16;
+    let mut events = Vec::new();
+    for (line, at) in utf8(body, true)?.split('\n').map(without_mark).zip(1..) {
+        if line.trim_ascii().is_empty() {
+            continue;
+        }
+        if events.len() == EVENTS_MAX {
+            let detail =
+                format!("the batch exceeds {REQUEST_ENCODED_BYTES_MAX} bytes when it is stored");
+            return Err(Problem::new(error_codes::BATCH_TOO_LARGE, detail));
+        }
+        events.push(read_object(line, at)?);
+    }
     if events.is_empty() {
         return Err(Problem::new(error_codes::WRONG_SHAPE, "body has no event"));
     }
@@ -238,6 +249,11 @@ pub(crate) fn name_publisher(events: &mut [EventRequest<'_>], publisher: &str) {
     }
 }
 
+/// JSON from a file that was saved on Windows may start with a byte order mark.
+fn without_mark(json: &str) -> &str {
+    json.trim_start_matches('\u{feff}')
+}
+
 fn utf8(body: &[u8], has_lines: bool) -> Result<&str, Problem> {
     str::from_utf8(body).map_err(|error| {
         let n_valid = error.valid_up_to();
@@ -260,6 +276,10 @@ fn read_object(json: &str, line: usize) -> Result<EventRequest<'_>, Problem> {
     let at_line = |problem: Problem| if line == 0 { problem } else { problem.at_line(line) };
     let body: EventBody<'_> = match serde_json::from_str(json) {
         Ok(body) => body,
+        Err(_) if serde_json::from_str::<Vec<IgnoredAny>>(json).is_ok() => {
+            let detail = "an event must be a JSON object, not a list; send a batch as application/x-ndjson, with one event on each line";
+            return Err(at_line(Problem::new(error_codes::WRONG_SHAPE, detail)));
+        }
         // `specversion` is no field of an event, so only CloudEvents are parsed twice.
         Err(_) if serde_json::from_str::<Envelope>(json).is_ok() => {
             let event = tidings_cloudevents::json::from_str(json);
@@ -295,12 +315,13 @@ fn read_object(json: &str, line: usize) -> Result<EventRequest<'_>, Problem> {
 
 /// Parses a request body that must be a JSON object.
 pub(crate) fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
+    let body = without_mark(utf8(body, false)?);
     // serde would take a list for the fields in their order.
-    if body.trim_ascii_start().starts_with(b"[") {
+    if body.trim_ascii_start().starts_with('[') {
         let detail = "the body must be a JSON object, not a list";
         return Err(Problem::new(error_codes::WRONG_SHAPE, detail));
     }
-    serde_json::from_slice(body).map_err(|error| json_problem(&error))
+    serde_json::from_str(body).map_err(|error| json_problem(&error))
 }
 
 /// Distinguishes invalid JSON from valid JSON with unexpected fields.

@@ -25,6 +25,8 @@ mod caller;
 
 mod event_check;
 
+mod memory_pool;
+mod node_urls;
 mod page;
 
 mod time_spec;
@@ -48,6 +50,7 @@ mod api;
 
 mod answered_by;
 
+mod response_memory;
 mod routes;
 
 mod local_accounts;

@@ -22,7 +22,16 @@ pub const ENTRIES_REQUEST_BYTES_MAX: usize = 2 * MIB;
 pub const COMMAND_BYTES_MAX: usize = MIB;
 /// Largest response that the leader sends to a client of another node.
 pub const FORWARDED_BYTES_MAX: usize = 16 * MIB;
-/// Bytes that the bodies of all requests may take together.
+/// The fraction of a node's memory budget that each of these may take: the bodies of requests, the work on them, and
+/// unread responses.
+pub const CLIENT_MEMORY_FRACTION: usize = 8;
+/// The largest response, or work on a request, that is not counted. The limit of connections bounds their sum.
+pub const UNCOUNTED_BYTES_MAX: usize = 32 * KIB;
+/// How long a request waits for memory before the response is 429. After 3 s, the libraries suspect the node.
+pub const MEMORY_WAIT: Duration = Duration::from_secs(2);
+/// The memory for one event of a batch while it is parsed, checked and answered, apart from its bytes.
+pub const PARSED_EVENT_BYTES: usize = 512;
+/// Bytes that the bodies of all requests may take together, whatever the budget.
 pub const BODIES_BYTES_MAX: usize = 64 * MIB;
 /// Largest body that is parsed at once. A larger body is parsed in a turn of its caller, apart from the threads of
 /// links and probes.

@@ -8,7 +8,7 @@ use tidings_types::layout::records::Event;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
-use crate::limits::PAGE_BYTES_MAX;
+use crate::limits::{PAGE_BYTES_MAX, UNCOUNTED_BYTES_MAX};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
@@ -38,6 +38,7 @@ pub(crate) struct Page {
     bytes: Vec<u8>,
     n_events: usize,
     events_max: usize,
+    bytes_max: usize,
     next: Offset,
 }
 
@@ -50,11 +51,28 @@ impl Page {
             Format::Lines => Vec::new(),
             Format::CloudEvents => b"[".into(),
         };
-        Self { format, topic: topic.clone(), bytes, n_events: 0, events_max, next: from }
+        Self {
+            format,
+            topic: topic.clone(),
+            bytes,
+            n_events: 0,
+            events_max,
+            bytes_max: PAGE_BYTES_MAX,
+            next: from,
+        }
+    }
+
+    /// Lets the page end early, but not before its first event.
+    pub(crate) fn limit_bytes(&mut self, n_bytes: usize) {
+        self.bytes_max = n_bytes.clamp(UNCOUNTED_BYTES_MAX / 2, PAGE_BYTES_MAX);
+    }
+
+    pub(crate) const fn bytes_max(&self) -> usize {
+        self.bytes_max
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.n_events >= self.events_max || self.bytes.len() >= PAGE_BYTES_MAX
+        self.n_events >= self.events_max || self.bytes.len() >= self.bytes_max
     }
 
     /// Number of events that may still be added.

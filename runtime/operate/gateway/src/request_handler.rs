@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use tidings_actors::cluster::BoxFuture;
 use tidings_admin::Admin;
-use tidings_api::error_codes;
+use tidings_api::{Permission, error_codes};
 use tidings_http::connections::Connection;
 use tidings_http::responder::{Audience, Client, Responder, Upgraded};
 use tidings_http::routers::{Routers, check_permit, is_own};
@@ -24,7 +24,9 @@ use crate::audit::{self, RecentBackups};
 use crate::availability::{check_disk, explain_stall};
 use crate::forward;
 use crate::local_accounts::LocalAccounts;
+use crate::node_urls::{NODE_URLS, NodeUrls};
 use crate::problem::Problem;
+use crate::response_memory::answer_within_memory;
 use crate::routes::{DirectCall, Matched, router};
 use crate::socket;
 use crate::ui;
@@ -42,6 +44,7 @@ pub(crate) struct RequestHandler {
     cluster: HeaderValue,
     access: AccessControl,
     origins: NodeOrigins,
+    node_urls: NodeUrls,
     api: Api,
     admin: Arc<Admin>,
     backups: RecentBackups,
@@ -59,7 +62,17 @@ impl RequestHandler {
         let node = admin.node();
         let cluster = node.cluster_id().try_into().expect("an id has only hexadecimal digits");
         let routers = Routers::new(router(api.clone()), users, node.services_runtime().clone());
-        Self { cluster, access, origins, api, admin, backups: RecentBackups::default(), routers }
+        let node_urls = NodeUrls::new(node);
+        Self {
+            cluster,
+            access,
+            origins,
+            node_urls,
+            api,
+            admin,
+            backups: RecentBackups::default(),
+            routers,
+        }
     }
 
     /// Answers a request that another node has sent to this node.
@@ -87,6 +100,10 @@ impl RequestHandler {
         } else {
             Ok(())
         };
+        // The libraries ask for them over plain HTTP. Anybody may call a probe, and must not learn them.
+        let wants_urls =
+            head.headers.contains_key(NODE_URLS) && matched.permission != Permission::Public;
+        let node_urls = if wants_urls { self.node_urls.for_request(&head.headers) } else { None };
         let request = Request::from_parts(head, body);
         let path = request.uri().path();
         let is_own = is_own(path, client.audience);
@@ -103,12 +120,18 @@ impl RequestHandler {
         });
         let mut response = match access {
             Err(problem) => problem.into_response(),
-            Ok(()) if is_own => self.answer_admitted(matched, request).await,
+            Ok(()) if is_own => {
+                let answer = |request| self.answer_admitted(matched, request);
+                answer_within_memory(&self.api, matched, request, answer).await.into_response()
+            }
             Ok(()) => self.routers.answer_users(request).await,
         };
         if is_operator && !is_refused {
             response = explain_stall(self.admin.node(), response);
             response.headers_mut().insert(CLUSTER, self.cluster.clone());
+            if let Some(Ok(urls)) = node_urls.map(|urls| urls.join(" ").try_into()) {
+                response.headers_mut().insert(NODE_URLS, urls);
+            }
         }
         // People open the node's address in a browser. A service can have that route for itself.
         if is_start_page && (is_refused || response.status() == StatusCode::NOT_FOUND) {

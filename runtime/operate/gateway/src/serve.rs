@@ -48,7 +48,9 @@ pub fn serve(
             }
         })
     }));
-    server::start(options, handle.core(), handler, shutdown)
+    let server = server::start(options, handle.core(), handler, shutdown)?;
+    handle.announce_http(server.local_addr(), options.tls.is_some());
+    Ok(server)
 }
 
 fn checked_token(token: Option<&str>, listen: SocketAddr) -> Result<Option<Token>, BindError> {

@@ -30,7 +30,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tidings_actors::cluster::BoxFuture;
 use tidings_admin::Admin;
-use tidings_api::{FrameOp, error_codes};
+use tidings_api::{FrameOp, NodesNotice, error_codes};
 use tidings_core::error::PublishError;
 use tidings_http::connections::Connection;
 use tidings_http::limits::{BODY_TIMEOUT, IDLE_TIMEOUT, LINGER_TIMEOUT, REVOKED_GRACE};
@@ -58,6 +58,7 @@ use crate::limits::{
     SOCKET_LAZY_WAIT, SOCKET_PING_INTERVAL, SOCKET_REQUEST_BYTES, SOCKET_REQUESTS_MAX,
     SOCKET_UNCOUNTED_REQUESTS,
 };
+use crate::node_urls::NodeUrls;
 use crate::problem::Problem;
 use crate::routes::{Matched, NONE};
 
@@ -236,6 +237,16 @@ impl<'a> Socket<'a> {
                 Event::Revoked(invalid_secret(node, secret))
             });
         }
+        let Operations { headers, notifier, .. } = self.operations;
+        let mut node_urls = NodeUrls::new(node);
+        self.start(async move {
+            loop {
+                if let Some(urls) = node_urls.for_request(headers) {
+                    notifier.send(Notice::Nodes(NodesNotice { cluster: node.cluster_id(), urls }));
+                }
+                node_urls.changed().await;
+            }
+        });
         // A client that has only this node would otherwise connect again and again.
         if !node.condition().is_draining() {
             self.start(async move {

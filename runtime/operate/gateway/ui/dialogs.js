@@ -7,6 +7,7 @@ import {
   count,
   eventLink,
   number,
+  option,
   position,
   printable,
   quote,
@@ -221,7 +222,7 @@ export function openReplace(node) {
 /** @param {Api.DeadLetterSelection} selection */
 const flagsOf = ({ where, events }) =>
   where
-    ? `--reason ${where.reason} --error ${quote(where.error)}`
+    ? `--reason ${where.reason} ${option('--error', where.error)}`
     : events.map((event) => position(event.topic, event)).join(' ');
 
 /**
@@ -372,7 +373,7 @@ export function openCancel(group, { topic, offset }, key) {
       h(
         'code.command',
         command(
-          `tidings event cancel ${isWholeKey ? `--key ${quote(printable(key))}` : where} --service ${group}`,
+          `tidings event cancel ${isWholeKey ? option('--key', key) : where} --service ${group}`,
         ),
       ),
       buttons(isWholeKey ? 'Cancel the events' : 'Cancel the event', {
@@ -389,7 +390,7 @@ export function openForget(group, topic, type) {
   countAndConfirm(send, { topic, type }, ({ waiting_events: events, waiting_keys: keys }) => ({
     title: `Make ${group} forget ${type} in ${topic}?`,
     text: `Waiting for this type: ${count(events, 'event')} in ${count(keys, 'key')}. Events of this type, including future ones, will be acknowledged without being handled. Other events will be delivered.`,
-    line: `tidings service forget ${group} --type ${quote(type)} --topic ${quote(topic)}`,
+    line: `tidings service forget ${group} ${option('--type', type)} --topic ${quote(topic)}`,
     label: 'Forget',
     isBad: true,
     action: () => run(post(path, { topic, type }), () => `${group} has forgotten ${type}.`),
@@ -585,7 +586,7 @@ export function openSeek(group) {
       h(
         'code.command',
         command(
-          `tidings service seek ${group.name} --topic ${form.topic} --to ${quote(form.to)}${appliesTwice() ? ' --keep-state' : ''}${form.emits.flag}`,
+          `tidings service seek ${group.name} --topic ${form.topic} ${option('--to', form.to)}${appliesTwice() ? ' --keep-state' : ''}${form.emits.flag}`,
         ),
       ),
       buttons(appliesTwice() ? 'Keep the state and move' : 'Move', {
@@ -752,7 +753,7 @@ export function openPublishLike(model) {
   );
   openDialog(() => {
     const { error } = draft;
-    const key = form.key ? ` --key ${quote(form.key)}` : '';
+    const key = form.key ? ` ${option('--key', form.key)}` : '';
     return h(
       'form',
       { onsubmit },
@@ -771,7 +772,7 @@ export function openPublishLike(model) {
       h(
         'code.command',
         command(
-          `tidings publish ${form.topic} ${error ? '…' : quote(draft.payload)} --type ${quote(form.type)}${key}`,
+          `tidings publish ${form.topic} ${error ? '…' : quote(draft.payload)} ${option('--type', form.type)}${key}`,
         ),
       ),
       buttons('Publish', { isDisabled: Boolean(error) }),

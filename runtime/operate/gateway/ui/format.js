@@ -113,8 +113,27 @@ export const brief = (text = '') =>
   text.length > 18 ? `${text.slice(0, 7)}…${text.slice(-7)}` : text;
 
 /** A text as one argument of a shell command. */
-export const quote = (text) =>
-  /^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
+export function quote(text) {
+  if (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(text)) return text;
+  if (printable(text) === text) return `'${text.replaceAll("'", "'\\''")}'`;
+  const bytes = String.fromCharCode(...new TextEncoder().encode(text));
+  const octal = (byte) => `\\${byte.charCodeAt(0).toString(8).padStart(3, '0')}`;
+  return `$'${bytes.replace(/[^\w@%+=:,./ -]/g, octal)}'`;
+}
+
+/** An option and its value, which are joined by `=` if the value looks like a flag. */
+export const option = (name, value) => `${name}${value.startsWith('-') ? '=' : ' '}${quote(value)}`;
+
+/**
+ * A command whose operands may be any text. `options` starts with a space.
+ * @param {string} head
+ * @param {string[]} operands
+ */
+export function withOperands(head, operands, options = '') {
+  const words = operands.map(quote).join(' ');
+  const isFlaglike = operands.some((text) => text.startsWith('-'));
+  return isFlaglike ? `${head}${options} -- ${words}` : `${head} ${words}${options}`;
+}
 
 /**
  * Ids can contain any visible character.
@@ -142,8 +161,12 @@ export function switchServer(url) {
 }
 
 /** A command for this node, as a person would type it. */
-export const command = (text) =>
-  server.endsWith(':7270') || !text.startsWith('tidings ') ? text : `${text} --server ${server}`;
+export function command(text) {
+  if (server.endsWith(':7270') || !text.startsWith('tidings ')) return text;
+  // After `--`, the flag would be an operand.
+  if (text.includes(' -- ')) return `tidings --server ${server}${text.slice('tidings'.length)}`;
+  return `${text} --server ${server}`;
+}
 
 /** For example "basket, catalog and payment". */
 export const list = (names) => new Intl.ListFormat('en-GB').format(names);

@@ -2,7 +2,7 @@
 
 import { buttons, onSubmit, openDialog, payloadEditor, post, run } from './dialogs.js';
 import { h } from './dom.js';
-import { command, position, printable, quote } from './format.js';
+import { command, option, position, printable, withOperands } from './format.js';
 import { JsonText, stringify } from './json.js';
 import { PayloadDraft } from './payload.js';
 import { request, update } from './store.js';
@@ -18,11 +18,15 @@ const BLANKS = { string: '', integer: 0, number: 0, boolean: false, array: [], o
  * @param {string} service
  * @param {Api.Run} target
  */
-export const runCommand = (verb, service, { key, id }, more = '') =>
+export const runCommand = (verb, service, { key, id }, more = '', data = []) =>
   h(
     'code.command',
     command(
-      `tidings workflow ${verb} ${service} ${quote(printable(key))}${more} --id ${quote(id)}`,
+      withOperands(
+        `tidings workflow ${verb}`,
+        [service, key, ...data],
+        `${more} ${option('--id', id)}`,
+      ),
     ),
   );
 
@@ -133,14 +137,14 @@ export async function openSignal(service, { run: target, receives, token }) {
   openDialog(() => {
     const { type, draft } = chosen;
     const options = choices.map((it) => h('option', { selected: it === chosen }, it.type));
-    const data = draft.error ? '…' : quote(draft.payload);
+    const data = draft.error ? '…' : draft.payload;
     return h(
       'form',
       { onsubmit },
       h('h2', `Signal the run for ${printable(key)}`),
       h('div.fields', h('label', 'Type', h('select', { onchange }, options))),
       payloadEditor(draft),
-      runCommand('signal', service, target, ` ${data} --type ${quote(type)}`),
+      runCommand('signal', service, target, ` ${option('--type', type)}`, [data]),
       buttons('Send', { isDisabled: Boolean(draft.error), dismiss: 'Close' }),
     );
   });

@@ -10,8 +10,8 @@ import {
   now,
   number,
   printable,
-  quote,
   until,
+  withOperands,
 } from './format.js';
 import { compact, indent } from './json.js';
 import { pagerView, startOf } from './pager.js';
@@ -81,7 +81,7 @@ function stateView(
         )
       : null,
     asks.length ? asksView(asks) : null,
-    h('code.command', command(`tidings state get ${group} ${quote(printable(key))}`)),
+    h('code.command', command(withOperands('tidings state get', [group, key]))),
     maps.map((map) => entriesView(group, key, map)),
   );
 }
@@ -137,7 +137,6 @@ function entriesView(group, key, { name: map, entries: nEntries, bytes: size }) 
       h('td.soft.wide-only', version),
       h('td.fill.code.payload', value === undefined ? 'not JSON' : compact(value)),
     );
-  const words = [key, map].map((text) => quote(printable(text))).join(' ');
   return h(
     'div.entries',
     { key: id },
@@ -153,6 +152,6 @@ function entriesView(group, key, { name: map, entries: nEntries, bytes: size }) 
       h('tbody', page?.entries.map(row)),
     ),
     pagerView(id, page?.more ? `${page.entries.at(-1).name}\0` : null),
-    h('code.command', command(`tidings state entries ${group} ${words}`)),
+    h('code.command', command(withOperands('tidings state entries', [group, key, map]))),
   );
 }

@@ -1,7 +1,7 @@
 // The event types of a topic: their publishers, their consumers and their schemas.
 
 import { h } from './dom.js';
-import { clientName, command, quote } from './format.js';
+import { clientName, command, withOperands } from './format.js';
 import { indent, stringify } from './json.js';
 import { get } from './store.js';
 
@@ -60,7 +60,10 @@ function typeView(topic, { type, consumers, schemas }) {
             'p.soft',
             'This type has no schema. The libraries register schemas for their event types (in Rust, derive JsonSchema). To register one yourself:',
           ),
-          h('code.command', command(`tidings schema put ${topic.name} ${quote(type)} FILE`)),
+          h(
+            'code.command',
+            command(withOperands('tidings schema put', [topic.name, type, 'FILE'])),
+          ),
         ],
   );
 }

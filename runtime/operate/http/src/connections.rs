@@ -97,8 +97,9 @@ struct Holder {
 }
 
 impl Connections {
-    /// Derives the limit from the process's limit of open files.
+    /// Raises the process's limit of open files, and derives the limit from it.
     pub(crate) fn of_process() -> Self {
+        descriptors::raise_limit();
         Self::new((descriptors::limit() / FILES_PER_CONNECTION).clamp(2, CONNECTIONS_MAX))
     }
 

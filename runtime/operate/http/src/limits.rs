@@ -7,8 +7,8 @@ const MIB: usize = 1024 * KIB;
 
 /// Largest head of a request: request line and headers.
 pub const HEAD_BYTES_MAX: usize = 16 * KIB;
-/// Read buffer of one connection.
-pub const READ_AHEAD_BYTES_MAX: usize = 256 * KIB;
+/// Read buffer of one connection, which keeps its size while the connection is idle.
+pub const READ_AHEAD_BYTES_MAX: usize = 32 * KIB;
 /// Time for a new client to send the head of its first request.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time from a response to the complete head of the next request.

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tidings_config::text_file;
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::aws_lc_rs;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::version::TLS13;
 
@@ -60,9 +61,12 @@ impl TlsFiles {
     fn acceptor(&self) -> Result<TlsAcceptor, String> {
         let certificate = self.certificate.display();
         let key = self.key.display();
-        let chain = CertificateDer::pem_file_iter(&self.certificate).and_then(Iterator::collect);
+        let read = |path| text_file::read(path).map_err(pem::Error::Io);
+        let chain = read(&self.certificate)
+            .and_then(|text| CertificateDer::pem_slice_iter(text.as_bytes()).collect());
         let chain = chain.map_err(|error| format!("{certificate} (http.tls_cert): {error}"))?;
-        let secret = PrivateKeyDer::from_pem_file(&self.key)
+        let secret = read(&self.key)
+            .and_then(|text| PrivateKeyDer::from_pem_slice(text.as_bytes()))
             .map_err(|error| format!("{key} (http.tls_key): {error}"))?;
         let config = server_config(chain, secret)
             .map_err(|error| format!("{certificate} with {key}: {error}"))?;

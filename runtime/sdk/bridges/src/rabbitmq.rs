@@ -30,6 +30,7 @@ use lapin::{
 use tidings_actors::status::bridge::BridgeStatus;
 use tidings_cloudevents::Binding;
 use tidings_config::config::{BridgeConfig, ConnectionConfig};
+use tidings_config::text_file;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
@@ -129,7 +130,7 @@ async fn open(bridge: &Bridge, url: &str) -> Result<(Connection, Channel), Strin
     }
     let mut tls = OwnedTLSConfig::default();
     if !ca_file.as_os_str().is_empty() {
-        let chain = tokio::fs::read_to_string(ca_file).await;
+        let chain = tokio::fs::read(ca_file).await.and_then(|bytes| text_file::read_from(&*bytes));
         tls.cert_chain = Some(chain.map_err(|error| format!("{}: {error}", ca_file.display()))?);
     }
     let name = format!("tidings bridge {}", bridge.name);

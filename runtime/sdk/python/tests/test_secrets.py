@@ -32,14 +32,20 @@ def test_an_empty_variable_is_not_a_missing_one(name, file, monkeypatch):
     assert_rejected(f"{name} is empty")
 
 
+def test_a_ca_file_in_another_format_is_named(tmp_path):
+    (tmp_path / "ca").write_text("-----BEGIN CERTIFICATE-----", "utf-16")
+    assert_rejected("ca has no certificate; save it in the PEM format", ca_file=tmp_path / "ca")
+
+
 def test_errors_name_the_source_and_not_the_secret(file, monkeypatch):
     assert_rejected("the token is empty", token="")
     assert_rejected("no user, password", server="http://ann:sesame@127.0.0.1:7270")
     file.write_text("\n")
     assert_rejected("secret is empty")
-    for content in [f"{SECRET}\nmore".encode(), SECRET.encode("utf-16")]:
-        file.write_bytes(content)
-        assert_rejected("secret must contain only the secret")
+    file.write_text(f"{SECRET}\nmore")
+    assert_rejected("secret must contain only the secret")
+    file.write_bytes(SECRET.encode("utf-16"))
+    assert_rejected("secret is not UTF-8, and may be UTF-16")
     monkeypatch.setenv("TIDINGS_CREDENTIAL_FILE", SECRET)
     assert_rejected("must be a path")
 

@@ -7,7 +7,7 @@ use std::{env, fs, process};
 use axum::Router;
 use tidings_actors::cluster::BoxFuture;
 use tidings_actors::instance::directory::DataDir;
-use tidings_actors::instance::rpcs::Program;
+use tidings_actors::instance::rpcs::{Program, host_name};
 use tidings_actors::instance::uplink::SecretSource;
 use tidings_actors::instance::{self, InstanceOptions, RunningInstance};
 use tidings_actors::process::ProcessHandle;
@@ -94,7 +94,7 @@ fn program(config: &Config) -> Program {
         name: executable.file_name().unwrap_or_default().to_string_lossy().into_owned(),
         language: Language::Rust,
         version: version.unwrap_or_default(),
-        host: fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned(),
+        host: host_name(),
         pid: process::id(),
         drain_timeout_ms: config.node.drain_timeout.as_millis().try_into().ok(),
     }

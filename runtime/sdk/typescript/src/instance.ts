@@ -100,7 +100,7 @@ export class Instance implements AsyncDisposable {
     this.#transport = new Transport(settings, ({ service, token }) =>
       this.#members[names.indexOf(service)]?.attempts.revoke({ cancelled: [token] }),
     );
-    this.#watchdog = new Watchdog(settings, names, nWorkers);
+    this.#watchdog = new Watchdog(settings, this.#transport.nodes, names, nWorkers);
     builtin("node:events").setMaxListeners(0, this.#draining.signal);
     const shared: Shared = {
       identity: {
@@ -190,6 +190,7 @@ export class Instance implements AsyncDisposable {
     try {
       await this.#probes?.start(this.#members, this.#transport.settings.logger);
       const journal = await Journal.open();
+      void this.#transport.returnHome(this.#draining.signal);
       await Promise.all(this.#members.map((member) => member.run(journal)));
     } catch (error) {
       this.#transport.settings.logger.error(

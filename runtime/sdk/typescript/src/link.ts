@@ -3,7 +3,7 @@
 import { type Problem, RequestError, describe, errorOf } from "./errors.js";
 import { isRecord, parse } from "./json.js";
 import { linkToText } from "./payload.js";
-import type { Grant } from "./protocol.js";
+import type { Grant, NodesNotice, Notice } from "./protocol.js";
 import type { Access } from "./settings.js";
 import { monotonicMs } from "./time.js";
 
@@ -31,6 +31,13 @@ export interface Request {
   signal?: AbortSignal | undefined;
   /** Makes it a subscription, whose timeout ends with its first push. The node made the grant after `since`. */
   onPush?: (grant: Grant, since: number) => void;
+}
+
+/** What a link tells its transport, apart from responses. */
+export interface LinkListener {
+  warn(text: string): void;
+  onNotice(notice: Notice): void;
+  onNodes(nodes: NodesNotice): void;
 }
 
 export interface Link {

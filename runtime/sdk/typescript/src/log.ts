@@ -4,6 +4,8 @@ import { env } from "#platform";
 import { traceOf } from "./errors.js";
 
 const LEVELS = ["trace", "debug", "info", "warn", "error", "off"];
+/** What a terminal would obey. JSON escapes only some of it. */
+const CONTROLS = /(?![\t\n])[\p{Cc}\p{Bidi_Control}\u2028\u2029]/gu;
 
 type Level = "debug" | "info" | "warn" | "error";
 type Fields = Record<string, unknown>;
@@ -34,8 +36,13 @@ export function defaultLogger(defaultLevel: Level = "info"): Logger {
   const format = env.TIDINGS_LOG__FORMAT === "json" ? jsonLine : textLine;
   return forEachLevel<Logger[Level]>((level) => (fields, message) => {
     if (LEVELS.indexOf(level) < LEVELS.indexOf(lowest)) return;
-    console.error(format(new Date().toISOString(), level.toUpperCase(), message, fields));
+    const line = format(new Date().toISOString(), level.toUpperCase(), message, fields);
+    console.error(line.replace(CONTROLS, escaped));
   });
+}
+
+function escaped(character: string): string {
+  return `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`;
 }
 
 function jsonLine(timestamp: string, level: string, message: string, fields: Fields): string {

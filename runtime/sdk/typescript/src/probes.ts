@@ -9,9 +9,11 @@ import type { Logger } from "./log.js";
 import type { Member } from "./member.js";
 import type { Outcome } from "./protocol.js";
 import { VERSION } from "./settings.js";
+import { monotonicMs } from "./time.js";
 
 const SNAPSHOT_MS = 1_000;
 const BLOCKED_MS = 5_000;
+const LEADERLESS_READY_MS = 10_000;
 /** Added to the longest handler timeout. */
 const HUNG_MS = 60_000;
 /** A retry with its own delay is no failure either. */
@@ -31,7 +33,7 @@ interface Check {
   check: string;
   ok: boolean;
   detail: string;
-  is_degraded?: true;
+  is_degraded?: boolean;
 }
 
 interface Snapshot {
@@ -55,6 +57,7 @@ export class Probes {
   #thread: Worker | undefined;
   #timer: NodeJS.Timeout | undefined;
   #isDraining = false;
+  #hadLeaderAt = monotonicMs();
   #hasFailed = false;
 
   private constructor(
@@ -126,9 +129,14 @@ export class Probes {
   #snapshot(): Snapshot {
     const hasLeader = this.#members.some((member) => member.isConnected);
     const waiting = this.#members.find((member) => !member.isServing);
-    // An outage only degrades the instance, or one election would take every instance out of its load balancer.
-    const leader = check("leader", undefined, hasLeader ? "a node answers" : "no node answers");
-    if (!hasLeader) leader.is_degraded = true;
+    const leader = check(
+      "leader",
+      undefined,
+      hasLeader ? "a node answers" : "no node answers, or the cluster has no leader",
+    );
+    if (hasLeader) this.#hadLeaderAt = monotonicMs();
+    // One election must not take every instance out of its load balancer.
+    else leader.ok = leader.is_degraded = monotonicMs() < this.#hadLeaderAt + LEADERLESS_READY_MS;
     const checks = [
       leader,
       check(

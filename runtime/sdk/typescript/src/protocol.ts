@@ -11,6 +11,7 @@ export type {
   LeaseRequest,
   CancelNotice as Notice,
   NodeFrameHead as FrameHead,
+  NodesNotice,
   Progress,
   ReportResult as ReportResponse,
   RunResult as RunResponse,

@@ -12,7 +12,10 @@ export const TEST_TOKEN = "test";
 
 /** How a program reaches the cluster. The defaults suit `tidings serve` and `tidings up`. */
 export interface ClientOptions {
-  /** URLs of nodes or proxies, tried in order. Default: `TIDINGS_CLIENT__SERVER`, or `http://127.0.0.1:7270`. */
+  /**
+   * URLs of nodes or proxies, tried in order. A client that uses a node's own address also learns the other nodes' URLs.
+   * Default: `TIDINGS_CLIENT__SERVER`, or `http://127.0.0.1:7270`.
+   */
   server?: string | readonly string[] | undefined;
   /**
    * A credential or token, which must not be empty. Default: `TIDINGS_CLIENT__TOKEN`, `TIDINGS_CREDENTIAL` or
@@ -70,7 +73,8 @@ export class Settings {
     this.program = options.program ?? programName();
     this.logger = options.logger ?? defaultLogger();
     const caFile = options.caFile ?? env.TIDINGS_CLIENT__CA_FILE;
-    if (caFile) this.#caFile = new RotatedFile(caFile, this.logger, (text) => text);
+    if (caFile)
+      this.#caFile = new RotatedFile(caFile, this.logger, (text) => checkedPem(text, caFile));
     this.#token = tokenOf(options);
     if (this.#token === undefined) this.#credentialFile = credentialFile(this.logger);
     this.#access = { headers: this.#headersWith(this.#token), ca: undefined };
@@ -149,11 +153,19 @@ function credentialFile(logger: Logger): RotatedFile | undefined {
   return new RotatedFile(path, logger, (text) => checkedToken(text, `the file ${path}`));
 }
 
+/** Node.js ignores a file that it cannot parse, and then blames the server's certificate. */
+function checkedPem(text: string, path: string): string {
+  if (/-----BEGIN [\w ]*CERTIFICATE-----/.test(text)) return text;
+  throw new TypeError(`the file ${path} has no certificate; save it in the PEM format, as UTF-8`);
+}
+
 /** The errors of `fetch` quote an invalid header, so none may get that far. `trim` removes a byte order mark too. */
 function checkedToken(text: string, source: string): string {
   const token = text.trim();
   if (!token)
     throw new TypeError(`${source} is empty; give it a secret, or leave it out if you need none`);
+  if (token.includes("\0"))
+    throw new TypeError(`${source} is not UTF-8, and may be UTF-16; save it as UTF-8`);
   if (!/^[ -~]+$/.test(token))
     throw new TypeError(`${source} must contain only the secret: one line of ASCII text`);
   return token;

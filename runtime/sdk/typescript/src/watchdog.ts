@@ -6,6 +6,7 @@
 import type { Worker } from "node:worker_threads";
 import { builtin } from "#platform";
 import { type LeaseRequest, type RunningEvent, route } from "./protocol.js";
+import type { Rotation } from "./rotation.js";
 import type { Access, Settings } from "./settings.js";
 import { monotonicMs } from "./time.js";
 
@@ -75,15 +76,17 @@ export class Slot {
 export class Watchdog {
   readonly #board: Board;
   #thread: Worker | undefined;
-  #access: Access | undefined;
+  #target: Target;
 
   constructor(
     private readonly settings: Settings,
+    private readonly nodes: Rotation,
     private readonly services: readonly string[],
     nWorkers: number,
   ) {
     // A worker can get further runs before its last report is confirmed, or while its handler is overdue.
     this.#board = newBoard(4 * nWorkers + 256);
+    this.#target = this.#currentTarget();
   }
 
   /**
@@ -91,12 +94,11 @@ export class Watchdog {
    * timeout ends the process.
    */
   start(joinRequests: readonly LeaseRequest[], ownsProcess: boolean): void {
-    const { urls, logger } = this.settings;
+    const { logger } = this.settings;
     const isDebugged = process.features.inspector && builtin("node:inspector").url();
     const mayKill = ownsProcess && !isDebugged;
     const workerData: ThreadData = {
       board: this.#board,
-      urls,
       paths: this.services.map((service) => route`/v1/services/${service}`),
       joinRequests,
       mayKill,
@@ -126,26 +128,47 @@ export class Watchdog {
     const slot = new Slot(this.#board, index);
     if (index >= 0) this.#board.services[index] = this.services.indexOf(service);
     slot.begin(token, 0, 0);
-    if (Atomics.exchange(this.#board.isAwake, 0, 1) === 0) this.#thread?.postMessage(this.#access);
+    if (Atomics.exchange(this.#board.isAwake, 0, 1) === 0) this.#thread?.postMessage(this.#target);
     return slot;
   }
 
   /** Tells the thread that the event loop runs, and keeps its credential and authorities current. */
   pulse(now: number): void {
     this.#board.pulse[0] = now;
-    const access = this.settings.access();
-    if (access !== this.#access) this.#thread?.postMessage(access);
-    this.#access = access;
+    const { access, since, announced } = this.#target;
+    const { nodes, settings } = this;
+    if (access === settings.access() && since === nodes.since && announced === nodes.announced)
+      return;
+    this.#target = this.#currentTarget();
+    this.#thread?.postMessage(this.#target);
   }
 
   async stop(): Promise<void> {
     await this.#thread?.terminate();
   }
+
+  #currentTarget(): Target {
+    const { current, urls, since, announced } = this.nodes;
+    return {
+      access: this.settings.access(),
+      urls: [...new Set([current, ...urls])],
+      since,
+      announced,
+    };
+  }
+}
+
+/** Where the thread sends its heartbeats. The first URL is the instance's current node. */
+interface Target {
+  access: Access;
+  urls: string[];
+  /** The state of the rotation from which the URLs come. */
+  since: number;
+  announced: readonly string[];
 }
 
 interface ThreadData {
   board: Board;
-  urls: string[];
   /** Each service's base path. */
   paths: string[];
   joinRequests: readonly LeaseRequest[];
@@ -163,17 +186,19 @@ function threadMain(): void {
   const OVERDUE_TICKS_MAX = 60;
   const IDLE_MS = 3_000;
   const { workerData, parentPort } = process.getBuiltinModule("node:worker_threads");
-  const { board, urls, paths, joinRequests, mayKill, epoch } = workerData as ThreadData;
+  const { board, paths, joinRequests, mayKill, epoch } = workerData as ThreadData;
   const clockOffsetMs = Date.now() - epoch - performance.now();
   const slotBytes = board.tokens.length / board.tokenLengths.length;
   let access = {};
+  let urls: string[] = [];
   let current = 0;
   // Ticks are counted instead of time, because a suspended process has not hung.
   let nOverdueTicks = 0;
   let timer: NodeJS.Timeout | undefined;
 
-  parentPort?.on("message", (latest: Access) => {
-    access = latest;
+  parentPort?.on("message", (latest: Target) => {
+    if (latest.urls[0] !== urls[0]) current = 0;
+    ({ access, urls } = latest);
     timer ??= setInterval(() => {
       const now = performance.now() + clockOffsetMs;
       if (now - board.pulse[0]! >= IDLE_MS) {

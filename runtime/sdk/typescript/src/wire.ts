@@ -331,8 +331,12 @@ export interface components {
             push?: number | undefined;
             status?: number | undefined;
         };
+        NodesNotice: {
+            cluster: string;
+            urls: string[];
+        };
         /** @enum {string} */
-        NoticeKind: "draining" | "cancel";
+        NoticeKind: "draining" | "cancel" | "nodes";
         OpenSteps: {
             cancelling?: boolean | undefined;
             key_prefix: string;
@@ -630,6 +634,7 @@ export type LeaseRequest = components['schemas']['LeaseRequest'];
 export type LimitRequest = components['schemas']['LimitRequest'];
 export type MapChangeRequest = components['schemas']['MapChangeRequest'];
 export type NodeFrameHead = components['schemas']['NodeFrameHead'];
+export type NodesNotice = components['schemas']['NodesNotice'];
 export type NoticeKind = components['schemas']['NoticeKind'];
 export type OpenSteps = components['schemas']['OpenSteps'];
 export type OpenWait = components['schemas']['OpenWait'];

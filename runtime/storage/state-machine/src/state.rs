@@ -38,7 +38,7 @@ use tidings_types::disk_quota::DiskQuotas;
 use tidings_types::id::{GroupId, Incarnation, NodeId};
 use tidings_types::memory_scale::MemoryScale;
 use tidings_types::name::GroupName;
-use tidings_types::offset::LogIndex;
+use tidings_types::offset::{GroupEpoch, LogIndex};
 use tidings_types::version::ClusterVersion;
 
 use crate::state::access::table::{Credentials, Instance};
@@ -125,6 +125,8 @@ pub struct StateMachine {
 pub(crate) struct AddedTables {
     pub(crate) passed_over: PassedOver,
     pub(crate) unreceived: BTreeMap<GroupId, UnreceivedSignals>,
+    /// The highest epoch of a group that has given up its name. New groups start above it, so that a name's fencing tokens never fall.
+    pub(crate) removed_epoch: Option<GroupEpoch>,
 }
 
 impl StateMachine {

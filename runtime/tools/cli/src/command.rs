@@ -155,7 +155,12 @@ pub(crate) struct Tidings {
 
 /// The whole command line, from which the parser, the help and the completions are made.
 pub(crate) fn definition() -> clap::Command {
-    help::with_sections(with_list_aliases(Tidings::command()))
+    help::with_sections(with_list_aliases(with_negative_numbers(Tidings::command())))
+}
+
+/// Lets a key such as `-1001234567890` stand anywhere. No flag is a digit.
+fn with_negative_numbers(command: clap::Command) -> clap::Command {
+    command.allow_negative_numbers(true).mut_subcommands(with_negative_numbers)
 }
 
 /// Lets `list` stand for every `ls`.

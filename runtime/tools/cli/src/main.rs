@@ -14,17 +14,26 @@ mod tips;
 mod command_lines_test;
 
 use std::io::{self, Write};
-use std::process::ExitCode;
+use std::process::{self, ExitCode};
 
 use clap::FromArgMatches;
+use tidings::api::controls_terminal;
 use tidings_command::context::Context;
+use tidings_command::output::message;
 
 use crate::command::{Tidings, definition};
 
 fn main() -> ExitCode {
     let matches = definition().try_get_matches().unwrap_or_else(|error| {
         let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-        tips::with_tips(error, &definition(), &words.collect::<Vec<_>>()).exit()
+        let words: Vec<_> = words.collect();
+        let error = tips::with_tips(error, &definition(), &words);
+        // clap quotes the words as they are.
+        if error.use_stderr() && words.iter().any(|word| word.contains(controls_terminal)) {
+            message(error.to_string().trim_end());
+            process::exit(error.exit_code());
+        }
+        error.exit()
     });
     let parsed = Tidings::from_arg_matches(&matches);
     let Tidings { global, command } = parsed.unwrap_or_else(|error| error.exit());

@@ -3,6 +3,7 @@
 use clap::Command;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use tidings::api::{shell_option, shell_quote};
 
 /// Adds to a usage error what to type instead. `words` is the command line without the name of the program.
 pub(crate) fn with_tips(mut error: clap::Error, root: &Command, words: &[String]) -> clap::Error {
@@ -33,6 +34,9 @@ fn tips(error: &clap::Error, root: &Command, words: &[String]) -> Vec<String> {
     if let Some(flag) = wrong.strip_prefix("--") {
         return flag_tips(command, &path, flag);
     }
+    if wrong.starts_with('-') {
+        return value_tip(wrong, words).into_iter().collect();
+    }
     // Brokers call a service a group.
     if wrong == "group" && path == "tidings" {
         return vec!["try `tidings service`".to_owned()];
@@ -49,6 +53,18 @@ fn tips(error: &clap::Error, root: &Command, words: &[String]) -> Vec<String> {
         return vec![format!("try `{path} show {wrong}`, or `{path} --help` for other commands")];
     }
     Vec::new()
+}
+
+/// clap takes a key or an ID such as `-Nabc` for short flags, and names only the first.
+fn value_tip(flag: &str, words: &[String]) -> Option<String> {
+    let is_meant = |word: &str| word.len() > flag.len() && word.starts_with(flag);
+    let (before, value) =
+        words.iter().zip(words.iter().skip(1)).find(|(_, word)| is_meant(word))?;
+    Some(if before.starts_with("--") && !before.contains('=') {
+        format!("if it is the option's value, write `{}`", shell_option(before, value))
+    } else {
+        format!("if it is a value, put all options first, and write `-- {}`", shell_quote(value))
+    })
 }
 
 fn flag_tips(command: &Command, path: &str, flag: &str) -> Vec<String> {
@@ -98,6 +114,12 @@ mod tests {
         assert_tip("group", "`tidings service`");
         assert_tip("restore", "`tidings backup restore`");
         assert_tip("event 12", "`tidings event show 12`");
+    }
+
+    #[test]
+    fn a_value_that_looks_like_a_flag_is_shown_whole() {
+        assert_tip("event show --key -Nabc", "`--key=-Nabc`");
+        assert_tip("state get carts -Nabc", "`-- -Nabc`");
     }
 
     #[test]

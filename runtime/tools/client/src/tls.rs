@@ -4,10 +4,11 @@ use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
 
+use tidings_config::text_file;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::crypto::aws_lc_rs;
 use tokio_rustls::rustls::pki_types::CertificateDer;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 /// Trusts the authorities in this PEM file, or the authorities of the system if the path is empty.
@@ -15,7 +16,9 @@ pub(crate) fn connector(ca_file: &Path) -> Result<TlsConnector, Box<dyn Error + 
     let authorities: Vec<_> = if ca_file.as_os_str().is_empty() {
         rustls_native_certs::load_native_certs().certs
     } else {
-        let read = CertificateDer::pem_file_iter(ca_file).and_then(Iterator::collect);
+        let read = text_file::read(ca_file)
+            .map_err(pem::Error::Io)
+            .and_then(|text| CertificateDer::pem_slice_iter(text.as_bytes()).collect());
         read.map_err(|error| format!("{} (client.ca_file): {error}", ca_file.display()))?
     };
     let mut roots = RootCertStore::empty();

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use thiserror::Error;
 use tidings::api::RetryAdvice;
+use tidings::api::printable_lines;
 use tidings_client::{ClientError, Problem};
 use tidings_config::error::ConfigError;
 use tidings_launcher::cluster::command_for;
@@ -103,7 +104,7 @@ impl CliError {
     /// The text for standard error.
     pub fn render(&self) -> String {
         let help = self.help().map(|help| format!("\n  help: {help}"));
-        format!("error[{}]: {self}{}", self.code(), help.unwrap_or_default())
+        printable_lines(&format!("error[{}]: {self}{}", self.code(), help.unwrap_or_default()))
     }
 }
 

@@ -1,14 +1,16 @@
 //! Output of commands: results on standard output in the chosen format, messages on standard error.
+//!
+//! Any text may quote users' data, so all of it is escaped here, where it leaves the process.
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 
 use clap::ValueEnum;
 use comfy_table::Table;
 use indicatif::HumanCount;
 use serde::Serialize;
-use tidings::api::printable;
+use tidings::api::{controls_terminal, printable, printable_lines};
 
-pub use tidings::api::shell_quote;
+pub use tidings::api::{CommandLine, shell_option, shell_quote, show_event_command};
 
 use crate::error::CliError;
 
@@ -44,7 +46,7 @@ impl Output {
     #[must_use]
     pub fn with_node_flag(mut self, name: &'static str, value: &str) -> Self {
         self.node_flags.retain(|(earlier, _)| *earlier != name);
-        self.node_flags.push((name, shell_quote(value)));
+        self.node_flags.push((name, shell_option(name, value)));
         self
     }
 
@@ -77,8 +79,16 @@ impl Output {
         match self.format {
             Format::None => Ok(()),
             Format::Json | Format::Jsonl => line(&json(item)),
-            Format::Table => line(&text(item)),
+            Format::Table => line(&printable_lines(&text(item))),
         }
+    }
+
+    /// Clears the screen for the next result of a command that watches.
+    pub fn clear_screen(&self) -> Result<(), CliError> {
+        if self.format == Format::Table {
+            write!(io::stdout(), "\x1b[H\x1b[2J")?;
+        }
+        Ok(())
     }
 
     /// Prints one of many values as a line of JSON, whatever the format.
@@ -88,29 +98,31 @@ impl Output {
 
     /// Prints text that has no JSON form.
     pub fn text(&self, text: &str) -> Result<(), CliError> {
-        if self.format == Format::None { Ok(()) } else { line(text.trim_end()) }
+        if self.format == Format::None { Ok(()) } else { line(&printable_lines(text.trim_end())) }
     }
 
     /// Prints a message for people: a result, a place to look, or the next command.
     pub fn hint(&self, talk: &str) {
         if self.is_for_people() {
-            // A closed standard error does not affect the result.
-            let _ = writeln!(io::stderr().lock(), "{talk}");
+            message(talk);
         }
     }
 
     /// Prints a warning to standard error, in every format, unless `--quiet` is given.
     pub fn warn(&self, text: &str) {
         if !self.is_quiet {
-            // A closed standard error does not affect the result.
-            let _ = writeln!(io::stderr().lock(), "warning: {text}");
+            message(&format!("warning: {text}"));
         }
     }
 
     /// Suggests commands that talk to the same node.
     pub fn next(&self, commands: &[&str]) {
-        let commands: Vec<_> = commands.iter().map(|command| self.with_flags(command)).collect();
-        self.hint(&format!("next:  {}", commands.join("     ")));
+        // No shell can pass a zero byte.
+        let typable = commands.iter().filter(|command| !command.contains(r"\000"));
+        let commands: Vec<_> = typable.map(|command| self.with_flags(command)).collect();
+        if !commands.is_empty() {
+            self.hint(&format!("next:  {}", commands.join("     ")));
+        }
     }
 
     /// Suggests commands that do not talk to a node.
@@ -120,9 +132,18 @@ impl Output {
 
     /// The command, with the flags that make it talk to the same node.
     pub fn with_flags(&self, command: &str) -> String {
-        let flags = self.node_flags.iter().map(|(name, value)| format!(" {name} {value}"));
-        command.to_owned() + &flags.collect::<String>()
+        let flags: String = self.node_flags.iter().map(|(_, flag)| format!(" {flag}")).collect();
+        match command.strip_prefix("tidings") {
+            // After `--`, they would be operands.
+            Some(rest) if rest.contains(" -- ") => format!("tidings{flags}{rest}"),
+            _ => format!("{command}{flags}"),
+        }
     }
+}
+
+/// Prints a message to standard error. If that is closed, the result and the exit code are unaffected.
+pub fn message(text: &str) {
+    let _ = writeln!(io::stderr().lock(), "{}", printable_lines(text));
 }
 
 /// A table without borders: easy to read, and to split with other tools. Cells can hold the data of
@@ -157,7 +178,21 @@ pub const fn removed(dry_run: bool) -> &'static str {
 /// JSON on one line. A payload may have line breaks between its tokens, where spaces mean the same.
 fn json<T: Serialize + ?Sized>(item: &T) -> String {
     let json = serde_json::to_string(item).expect("our own types have only string keys");
-    json.replace(['\n', '\r'], " ")
+    let json = json.replace(['\n', '\r'], " ");
+    if io::stdout().is_terminal() { printable_json(&json) } else { json }
+}
+
+/// The same JSON value, without the control characters that JSON allows in strings.
+fn printable_json(json: &str) -> String {
+    let mut shown = String::with_capacity(json.len());
+    for character in json.chars() {
+        if controls_terminal(character) && character != '\t' {
+            shown += &format!(r"\u{:04x}", u32::from(character));
+        } else {
+            shown.push(character);
+        }
+    }
+    shown
 }
 
 fn line(text: &str) -> Result<(), CliError> {
@@ -196,6 +231,8 @@ mod tests {
             .with_node_flag("--server", "http://x:2");
         let command = output.with_flags("tidings status");
         assert_eq!(command, "tidings status --config 'my file' --server http://x:2");
+        let command = output.with_flags("tidings event show -- -1");
+        assert_eq!(command, "tidings --config 'my file' --server http://x:2 event show -- -1");
     }
 
     #[test]
@@ -206,15 +243,11 @@ mod tests {
         );
     }
 
-    /// Suggested commands are pasted into a shell, which must read each word unchanged.
     #[test]
-    fn words_survive_a_shell() {
-        for plain in ["http://127.0.0.1:7270", ".tidings/demo", "a@3"] {
-            assert_eq!(shell_quote(plain), plain);
-        }
-        assert_eq!(
-            ["", "a b", "~x", "$x;y", "it's"].map(shell_quote),
-            ["''", "'a b'", "'~x'", "'$x;y'", r"'it'\''s'"]
-        );
+    fn json_for_a_terminal_keeps_its_value() {
+        let value = "a\u{9b}2J\u{202e}";
+        let shown = printable_json(&serde_json::to_string(value).unwrap());
+        assert_eq!(shown, r#""a\u009b2J\u202e""#);
+        assert_eq!(serde_json::from_str::<String>(&shown).unwrap(), value);
     }
 }

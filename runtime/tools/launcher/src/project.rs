@@ -15,6 +15,7 @@ use tidings_config::config::Config;
 use tidings_config::key::variable;
 use tidings_config::load::{Options, load_from, load_tables};
 use tidings_config::quantity::{parse_duration, show_duration};
+use tidings_config::text_file;
 use tidings_types::credential::{Permissions, TopicPattern};
 use tidings_types::id::NodeId;
 use tidings_types::limits::{CREDENTIAL_INSTANCES_MAX, DRAIN_TIMEOUT_MAX};
@@ -248,7 +249,7 @@ impl Project {
     pub fn load(path: &Path) -> Result<Self, LaunchError> {
         let read = || {
             let file = std::path::absolute(path)?;
-            Ok((fs::read_to_string(&file)?, file))
+            Ok((text_file::read(&file)?, file))
         };
         read()
             .map_err(|error: std::io::Error| error.to_string())

@@ -158,6 +158,11 @@ impl Simulation {
                     Command::Claim { group: attempt.group, claims: vec![attempt.claim] },
                 );
             }
+            // A list of long jobs may be outdated, so a superseded attempt is held too.
+            if !drains && self.rng.percent(50) {
+                let held = Claim { kind: ClaimKind::Hold { seconds: 2 }, ..attempt.claim };
+                self.run_at(leader, Command::Claim { group: attempt.group, claims: vec![held] });
+            }
             self.claims.orphaned.push(attempt);
         }
         self.end_process(at, if drains { Exit::Goodbye } else { Exit::Reset });
@@ -194,6 +199,9 @@ impl Simulation {
             claims.retain(|&claim| match claim.kind {
                 ClaimKind::Take => self.claims.granted.contains(&(group, claim)),
                 ClaimKind::Keep => self.claims.orphaned.iter().all(|it| it.claim != claim),
+                ClaimKind::Hold { .. } => {
+                    self.claims.orphaned.iter().all(|orphan| orphan.claim.event != claim.event)
+                }
             });
             if !claims.is_empty() {
                 self.run_at(leader, Command::EndClaims { group, claims });

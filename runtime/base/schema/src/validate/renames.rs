@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde_json::Value;
-use tidings_api::{printable, shell_quote};
+use tidings_api::{CommandLine, printable};
 use tidings_types::name::TopicName;
 use tidings_types::schema::{RegisteredSchema, SchemaOwner, TopicTypes};
 
@@ -270,8 +270,8 @@ impl fmt::Display for RenamedField {
              #/data{written:.POINTER_CHARS_MAX$}, but the service {service} reads \
              #/data{read:.POINTER_CHARS_MAX$} and would silently use its default; use one name on both sides, \
              or first deploy a handler that declares both names; to rename it on both sides at once, and lose its \
-             value in earlier events, run `tidings schema rm {topic} {}`",
-            shell_quote(event_type)
+             value in earlier events, run `{}`",
+            CommandLine::new("tidings schema rm").operand(topic.as_ref()).operand(event_type)
         );
         f.write_str(&printable(&message))
     }

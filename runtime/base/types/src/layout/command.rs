@@ -26,7 +26,7 @@ use super::erasure_scope::{ErasureCut, ErasureScope};
 use super::scheduled::ScheduledRef;
 use crate::ask::AnswersRef;
 use crate::attachment::Attachment;
-use crate::claim::{Claim, ClientKey};
+use crate::claim::{Claim, ClaimKind, ClientKey};
 use crate::codec;
 use crate::credential::{Credential, Expiry, Permissions, Verifier};
 use crate::cron::ScheduleChange;
@@ -567,8 +567,13 @@ impl Command {
 
     /// The first cluster version with this command. A cluster with a lower version refuses it, because its older nodes
     /// could not apply it.
-    pub const fn since(&self) -> ClusterVersion {
+    pub fn since(&self) -> ClusterVersion {
         match self {
+            Self::Claim { claims, .. } | Self::EndClaims { claims, .. }
+                if claims.iter().any(|claim| matches!(claim.kind, ClaimKind::Hold { .. })) =>
+            {
+                ClusterVersion::SECOND
+            }
             Self::CreateTopic { .. }
             | Self::SetRetention { .. }
             | Self::RemoveTopic { .. }

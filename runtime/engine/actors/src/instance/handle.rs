@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tidings_api::CheckInfo;
 use tidings_core::Leader;
 use tidings_link::instances::Refusal;
-use tidings_types::limits::SERVICES_SILENT_MAX;
+use tidings_types::limits::{LEADERLESS_READY_MAX, SERVICES_SILENT_MAX};
 
 use crate::instance::metrics::InstanceMetrics;
 use crate::instance::uplink::Uplink;
@@ -54,7 +54,7 @@ impl InstanceHandle {
 
     /// The checks of `/readyz`. It only reads memory.
     ///
-    /// Losing the leader only degrades an instance. Otherwise one election would take all instances of all
+    /// Losing the leader only degrades an instance at first. Otherwise one election would take all instances of all
     /// services out of their load balancers at once.
     pub fn checks(&self) -> Vec<CheckInfo> {
         let uplink = &self.uplink;
@@ -68,7 +68,9 @@ impl InstanceHandle {
             Leader::Peer(leader) => check("leader", None, &format!("{leader} leads")),
             Leader::This | Leader::Unknown => {
                 let problem = Some(format!("no leader is reachable. {}", uplink.problems()));
-                let ok = uplink.has_had_leader() && !uplink.is_refused();
+                let is_brief =
+                    uplink.leaderless_for().is_some_and(|time| time < LEADERLESS_READY_MAX);
+                let ok = is_brief && !uplink.is_refused();
                 CheckInfo { ok, is_degraded: ok, ..check("leader", problem, "") }
             }
         };

@@ -126,6 +126,9 @@ impl Role for InstanceRole {
                     let explanation = format!("Node {from} reports: {explanation}");
                     return self.driver.process().condition().note_stall(explanation);
                 }
+                Some(PeerMessage::InstanceAddresses(addresses)) => {
+                    return self.driver.links.transport().learn_addresses(addresses);
+                }
                 // Nodes send all other messages only to each other.
                 _ => return,
             },

@@ -154,6 +154,11 @@ pub struct Program {
     pub drain_timeout_ms: Option<u64>,
 }
 
+/// The name of this machine or pod.
+pub fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
 /// Calls the leader, and retries until one replies.
 ///
 /// # Errors

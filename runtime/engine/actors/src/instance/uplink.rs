@@ -1,8 +1,9 @@
 //! The links of an instance to the nodes.
 //!
-//! An instance dials the addresses that it was given, never an address that a node advertises: that breaks
-//! behind port mappings. If there are fewer addresses than nodes, they belong to a load balancer, and are
-//! dialled again until the instance has met each node.
+//! An instance dials the addresses that it was given. If one of them is a node's own address, it also dials those that
+//! the other nodes advertise, and so follows every change of membership. Behind a proxy or a port mapping it does not,
+//! because the advertised addresses mean nothing there. If it has fewer addresses than there are nodes, they belong to a
+//! load balancer, and are dialled again until the instance has met each node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -12,7 +13,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::{fmt, io};
+use std::{fmt, io, mem};
 
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
@@ -131,7 +132,6 @@ pub(crate) struct Uplink {
     /// The refusal that has ended the instance.
     refused: watch::Sender<Option<Refusal>>,
     has_leader: AtomicBool,
-    has_had_leader: AtomicBool,
     log_limit: LogLimit<String>,
 }
 
@@ -144,6 +144,14 @@ struct Links {
     versions: BTreeMap<NodeId, ClusterVersion>,
     /// The latest addresses of each name. They stay in use while a lookup is slow or fails.
     addresses: BTreeMap<String, Vec<SocketAddr>>,
+    /// The `host:port` that each node advertises.
+    advertised: BTreeMap<NodeId, String>,
+    /// Whether some of these have not been looked up yet.
+    has_new_names: bool,
+    /// Whether a given address has ever been an advertised one.
+    is_direct: bool,
+    /// When the instance lost its last leader; `None` before its first one.
+    leader_lost_at: Option<Instant>,
     /// The names whose lookup is running.
     resolving: BTreeSet<String>,
     /// The number of running dials of each address.
@@ -156,6 +164,15 @@ struct Links {
     /// Since when only nodes of another cluster have answered.
     other_cluster_since: Option<Instant>,
     is_stopping: bool,
+}
+
+impl Links {
+    fn addresses_of<'a>(
+        &self,
+        names: impl IntoIterator<Item = &'a String>,
+    ) -> BTreeSet<SocketAddr> {
+        names.into_iter().filter_map(|name| self.addresses.get(name)).flatten().copied().collect()
+    }
 }
 
 /// Takes a node out of [`Links::claimed`] when it is dropped.
@@ -200,7 +217,6 @@ impl Uplink {
             actor: watch::Sender::new(None),
             refused: watch::Sender::new(None),
             has_leader: AtomicBool::new(false),
-            has_had_leader: AtomicBool::new(false),
             log_limit: LogLimit::new(),
         }))
     }
@@ -231,8 +247,9 @@ impl Uplink {
         self.actor.send_replace(Some(actor));
     }
 
-    pub(crate) fn has_had_leader(&self) -> bool {
-        self.has_had_leader.load(Ordering::Relaxed)
+    /// For how long the instance has lacked a leader; `None` if it has never lost one.
+    pub(crate) fn leaderless_for(&self) -> Option<Duration> {
+        self.lock().leader_lost_at.map(|at| at.elapsed())
     }
 
     /// The number of nodes to which the instance has a link.
@@ -241,7 +258,11 @@ impl Uplink {
     }
 
     pub(crate) fn set_nodes(&self, nodes: Vec<NodeId>) {
-        self.lock().nodes = nodes.into_iter().collect();
+        let Links { nodes: known, advertised, .. } = &mut *self.lock();
+        let nodes: BTreeSet<_> = nodes.into_iter().collect();
+        // A node that is joining advertises its address before it is a member.
+        advertised.retain(|node, _| nodes.contains(node) || !known.contains(node));
+        *known = nodes;
     }
 
     /// Why links are missing, as a text for operators.
@@ -298,6 +319,8 @@ impl Uplink {
             let is_later = now >= later && (!has_leader || self.lacks_link());
             if is_later {
                 later = now + REDIAL_LATER;
+            }
+            if mem::take(&mut self.lock().has_new_names) || is_later {
                 self.look_up_names(&mut tasks);
             }
             if is_later || !has_leader {
@@ -319,13 +342,17 @@ impl Uplink {
     }
 
     fn look_up_names(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
-        for name in self.names.iter().filter(|&name| self.lock().resolving.insert(name.clone())) {
+        let advertised: Vec<_> = self.lock().advertised.values().cloned().collect();
+        for name in self.names.iter().cloned().chain(advertised) {
+            if !self.lock().resolving.insert(name.clone()) {
+                continue;
+            }
             let uplink = Arc::clone(self);
-            let name = name.clone();
             tasks.spawn(async move {
                 // The resolver of the system has timeouts of its own.
                 match uplink.dialer.resolve(name.clone()).await {
-                    Ok(addresses) => drop(uplink.lock().addresses.insert(name.clone(), addresses)),
+                    Ok(addresses) => uplink.note_addresses(name.clone(), addresses),
+                    Err(_) if !uplink.lock().is_direct && !uplink.names.contains(&name) => {}
                     Err(error) => uplink.note_problem(name.clone(), &error),
                 }
                 uplink.lock().resolving.remove(&name);
@@ -333,11 +360,22 @@ impl Uplink {
         }
     }
 
+    fn note_addresses(&self, name: String, addresses: Vec<SocketAddr>) {
+        let mut links = self.lock();
+        links.addresses.insert(name, addresses);
+        let advertised = links.addresses_of(links.advertised.values());
+        links.is_direct |= !links.addresses_of(&self.names).is_disjoint(&advertised);
+    }
+
     fn addresses_to_dial(&self, redials_linked: bool) -> Vec<SocketAddr> {
         let mut links = self.lock();
-        let mut addresses: BTreeSet<_> = links.addresses.values().flatten().copied().collect();
+        let mut names = self.names.clone();
+        if links.is_direct {
+            names.extend(links.advertised.values().cloned());
+        }
+        let mut addresses = links.addresses_of(&names);
         links.problems.retain(|at, _| {
-            self.names.contains(at) || at.parse().is_ok_and(|at| addresses.contains(&at))
+            names.contains(at) || at.parse().is_ok_and(|at| addresses.contains(&at))
         });
         // One name can have an address of each family for the same machine.
         let n_ipv4 = addresses.iter().filter(|address| address.is_ipv4()).count();
@@ -499,8 +537,17 @@ impl Transport for Uplink {
 
     fn leader_changed(&self, leader: Leader) {
         let has_leader = leader != Leader::Unknown;
-        self.has_leader.store(has_leader, Ordering::Relaxed);
-        self.has_had_leader.fetch_or(has_leader, Ordering::Relaxed);
+        if self.has_leader.swap(has_leader, Ordering::Relaxed) && !has_leader {
+            self.lock().leader_lost_at = Some(Instant::now());
+        }
+    }
+
+    fn learn_addresses(&self, addresses: Vec<(NodeId, String)>) {
+        let mut links = self.lock();
+        for (node, name) in addresses {
+            links.has_new_names |= links.advertised.get(&node) != Some(&name);
+            links.advertised.insert(node, name);
+        }
     }
 }
 

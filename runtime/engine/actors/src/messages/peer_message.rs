@@ -7,8 +7,9 @@ use bytes::Bytes;
 use serde::de::{self, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use tidings_core::Message;
+use tidings_types::claim::Claim;
 use tidings_types::codec::shared_bytes;
-use tidings_types::id::ProcessId;
+use tidings_types::id::{GroupId, NodeId, ProcessId};
 use tidings_types::layout::entry::CommitMark;
 use tidings_types::offset::LogIndex;
 
@@ -57,6 +58,22 @@ pub enum PeerMessage {
     Bundle(#[serde(deserialize_with = "bundled_messages")] Vec<Message>),
     /// From a follower to its leader: callers at the sender wait for committed entries. It is repeated while they do.
     AwaitingCommits,
+    /// Between nodes: where clients reach the sender. This and the following messages came with cluster version 2.
+    Endpoints(Endpoints),
+    /// From a node to its instances: the `host:port` at which each known node admits instances.
+    InstanceAddresses(Vec<(NodeId, String)>),
+    /// Between nodes: the jobs that the client of a hosted instance has been running for a while. It is repeated while
+    /// there are any.
+    LongJobs { group: GroupId, instance: ProcessId, claims: Vec<Claim> },
+}
+
+/// Where clients on other machines reach a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endpoints {
+    /// The URL of its HTTP API.
+    pub url: Option<String>,
+    /// Where it admits instances: `host:port`.
+    pub instances_address: Option<String>,
 }
 
 /// The most messages in a [`PeerMessage::Bundle`].

@@ -25,6 +25,9 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Is told of each change of the leader.
     fn leader_changed(&self, _leader: Leader) {}
+
+    /// A node has told this instance where the nodes admit instances.
+    fn learn_addresses(&self, _addresses: Vec<(NodeId, String)>) {}
 }
 
 impl dyn Transport {

@@ -21,6 +21,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
 };
+use tidings_config::text_file;
 use tidings_resources::descriptors::LINKS;
 use tidings_resources::private_dir;
 use tidings_types::id::{ClusterId, NodeId};
@@ -155,7 +156,7 @@ fn hash_start(bytes: &[u8]) -> [u8; 16] {
 pub(crate) fn read(path: &Path) -> Result<String, CertsError> {
     let _refill = LINKS.refill_on_drop();
     LINKS
-        .open(|| fs::read_to_string(path))
+        .open(|| text_file::read(path))
         .map_err(|problem| CertsError::Read { path: path.to_owned(), problem })
 }
 

@@ -272,6 +272,15 @@ impl World {
         self.dispatcher = self.new_dispatcher(Token::new(1 << 40));
     }
 
+    /// Makes nearly every event a large one, of which one fits into the overdraft. Must come before the first term.
+    pub(super) fn use_small_overdraft(&mut self) {
+        self.command(Command::RaiseVersion(ClusterVersion::SECOND));
+        let limits = self.batch_limits.unwrap_or_default();
+        self.batch_limits =
+            Some(BatchLimits { small_event_bytes_max: 1, overdraft_bytes_min: 1, ..limits });
+        self.set_pools(1, 100_000);
+    }
+
     fn new_dispatcher(&self, first: Token) -> Dispatcher {
         let mut dispatcher = Dispatcher::new(first);
         if let Some(limits) = self.batch_limits {

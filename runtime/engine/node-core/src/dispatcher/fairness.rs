@@ -4,6 +4,7 @@
 mod bounds_test;
 pub(super) mod budget;
 pub(super) mod local_limit;
+pub(super) mod overdraft;
 #[cfg(test)]
 mod priorities_test;
 pub(super) mod priority_classes;

@@ -91,6 +91,10 @@ pub(super) struct GroupDispatcher {
     requested_wake_ms: Option<u64>,
     /// Whether the group has changed since the last [`advance`](Self::advance).
     is_dirty: bool,
+    /// Whether it waits for the [overdraft](crate::dispatcher::fairness::overdraft), as of its last advance.
+    pub(super) wants_permit: bool,
+    /// Its part of the bytes that all scans have fetched, as of its last turn.
+    pub(super) fetched_bytes: usize,
 }
 
 impl GroupDispatcher {
@@ -178,6 +182,15 @@ impl GroupDispatcher {
             }
         }
 
+        let is_unneeded = !is_served && !must_scan && turn.is_read_ahead_full;
+        if is_unneeded || self.must_drop_read_ahead(turn) {
+            self.scan.drop_fetched();
+        }
+        self.scheduler.return_unused_permit(self.scan.is_reading());
+        self.wants_permit = is_served
+            && (self.may_deliver() || self.scheduler.has_claims())
+            && self.scheduler.wants_permit();
+
         if self.scheduler.can_read_rows(turn) {
             let entries = self.commits.start_measuring();
             self.scheduler.request_rows(rest.unread, entries, turn);
@@ -221,9 +234,23 @@ impl GroupDispatcher {
             }
         }
         if self.may_read() {
-            self.scan.request_reads(turn);
+            if !self.must_drop_read_ahead(turn) {
+                self.scan.request_reads(turn);
+            }
             self.scheduler.request_loads(turn);
         }
+    }
+
+    fn must_drop_read_ahead(&self, turn: &TurnContext<'_>) -> bool {
+        turn.is_read_ahead_full
+            && self.scheduler.n_unread() == 0
+            && !self.scheduler.has_claims()
+            && !self.scheduler.wants_event(self.may_deliver(), false, self.seeks_due())
+    }
+
+    /// Whether a timer or a tick is not read yet.
+    fn seeks_due(&self) -> bool {
+        self.scheduler.types.own_topics().iter().any(|&topic| self.scan.has_unread_in(topic))
     }
 
     const fn may_deliver(&self) -> bool {
@@ -252,9 +279,8 @@ impl GroupDispatcher {
             return false;
         }
         let mut n_scanned = 0;
-        let own_topics = self.scheduler.types.own_topics();
-        let seeks_due = own_topics.iter().any(|&topic| self.scan.has_unread_in(topic));
-        if !own_topics.is_empty() {
+        let seeks_due = self.seeks_due();
+        if !self.scheduler.types.own_topics().is_empty() {
             self.scheduler.weigh_due_scan(may_deliver, self.scan.n_unread());
         }
         let mut healthy_size = self.healthy_size(may_deliver, turn);

@@ -126,6 +126,7 @@ fn shrink_pools(world: &mut World, seed: u64) {
     match seed % 4 {
         0 => world.set_pools(4_000, 100_000),
         1 => world.set_pools(20_000, 120),
+        2 if seed % 8 == 2 => world.use_small_overdraft(),
         _ => {}
     }
 }

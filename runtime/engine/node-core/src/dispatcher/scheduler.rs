@@ -152,13 +152,27 @@ struct CurrentTurn {
     /// Monotonic time since the first turn, which token buckets and tenants use.
     mono_ms: u64,
     budget: Budget,
+    small_event_bytes_max: usize,
 }
 
 impl Scheduler {
     /// Sets the times and the budget of a turn. Must be called first in each turn.
-    pub(super) fn start_turn(&mut self, now_ms: u64, mono_ms: u64, budget: Budget) {
+    pub(super) fn start_turn(
+        &mut self,
+        now_ms: u64,
+        mono_ms: u64,
+        budget: Budget,
+        small_event_bytes_max: usize,
+    ) {
         let mono_ms = mono_ms.saturating_sub(*self.first_mono_ms.get_or_insert(mono_ms));
-        self.turn = CurrentTurn { n_moves_left: gates::MOVES_PER_TURN, now_ms, mono_ms, budget };
+        self.turn = CurrentTurn {
+            n_moves_left: gates::MOVES_PER_TURN,
+            now_ms,
+            mono_ms,
+            budget,
+            small_event_bytes_max,
+        };
+        self.review_overdraft();
     }
 
     /// The cluster time at which a monotonic time is about to come.

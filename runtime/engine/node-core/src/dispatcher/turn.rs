@@ -44,11 +44,21 @@ pub struct BatchLimits {
     pub merged_keys_min: usize,
     /// The smallest window of a group's events in flight.
     pub window_events_min: usize,
+    /// The largest event that a group may always hold. A larger one may need the overdraft.
+    pub small_event_bytes_max: usize,
+    /// The least size of the overdraft. With a larger pool, it has the size of the pool.
+    pub overdraft_bytes_min: usize,
 }
 
 impl Default for BatchLimits {
     fn default() -> Self {
-        Self { healthy_events_min: 32, merged_keys_min: 8, window_events_min: 4_096 }
+        Self {
+            healthy_events_min: 32,
+            merged_keys_min: 8,
+            window_events_min: 4_096,
+            small_event_bytes_max: 32 << 10,
+            overdraft_bytes_min: 16 << 20,
+        }
     }
 }
 
@@ -127,6 +137,8 @@ pub(super) struct TurnContext<'a> {
     pub(super) sessions: &'a mut Sessions,
     /// The memory that the group may use.
     pub(super) budget: Budget,
+    /// Whether the other groups have fetched so much that this one reads only what it needs now.
+    pub(crate) is_read_ahead_full: bool,
     pub(super) limits: BatchLimits,
     /// Whether all replicas can apply merged transactions.
     pub(super) may_merge: bool,

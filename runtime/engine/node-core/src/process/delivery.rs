@@ -12,11 +12,15 @@ use tidings_types::id::{GroupId, NodeId, ProcessId};
 use tidings_types::layout::command::Command;
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::seam::{TurnTime, millis};
+use tidings_types::version::ClusterVersion;
 
 use crate::dispatcher::{Clocks, Dispatcher};
 use crate::output::{NodeNote, NodeOutput};
 use crate::process::{NodeProcess, PIECE_MAX, Work};
 use crate::task::{ReadResult, Task};
+
+/// The reads of all groups that may be under way or unprocessed. Each may bring a megabyte.
+const READS_MAX: usize = 32;
 
 impl<R> NodeProcess<R> {
     /// Does the next piece of delivery work. `false` if there is none.
@@ -268,6 +272,9 @@ impl<R> NodeProcess<R> {
         if let ToLeader::Report { report, .. } = &message {
             self.delivery.n_unadvanced_events += report.outcomes.len();
         }
+        if matches!(message, ToLeader::Resume(_) | ToLeader::ServiceUp { .. }) {
+            self.note_credential_of(member);
+        }
         self.check_successes(now, &mut message);
         let missed = self.missed_interruptions(&message);
         match self.dispatch(now, |it, now| it.member_message(now, member, session, message)) {
@@ -277,6 +284,17 @@ impl<R> NodeProcess<R> {
         }
         if !missed.is_empty() {
             self.dispatch(now, |it, now| it.apply_effects(now, &missed));
+        }
+    }
+
+    /// Lets a member's groups count as those of its credential.
+    fn note_credential_of(&mut self, member: NodeId) {
+        let state = self.replica.state();
+        let credential = state.instance(member).and_then(|instance| instance.credential.as_ref());
+        for (group, process) in state.groups().memberships() {
+            if process.node == member {
+                self.delivery.dispatcher.set_credential(group, credential.cloned());
+            }
         }
     }
 
@@ -292,13 +310,25 @@ impl<R> NodeProcess<R> {
                 TailRead::Hit(blocks) => ReadResult::Blocks(blocks),
                 TailRead::End => ReadResult::End,
                 TailRead::Miss => {
-                    self.delivery.n_reads += 1;
-                    out.push(NodeOutput::Run(Task::ReadEvents(read)));
+                    self.delivery.waiting_reads.push_back(read);
                     continue;
                 }
             };
             // As a piece of its own: the scan of a long backlog must not delay heartbeats and writes.
             self.delivery.work.push_back(Work::EventsRead(read, result));
+        }
+        if self.delivery.waiting_reads.is_empty() {
+            return;
+        }
+        let is_result = |work: &&Work| matches!(work, Work::EventsRead(..));
+        let n_results = self.delivery.work.iter().filter(is_result).count();
+        // Results from the tail are among them, and must not keep all other reads from starting.
+        while self.delivery.n_event_reads + n_results.min(READS_MAX - 1) < READS_MAX
+            && let Some(read) = self.delivery.waiting_reads.pop_front()
+        {
+            self.delivery.n_reads += 1;
+            self.delivery.n_event_reads += 1;
+            out.push(NodeOutput::Run(Task::ReadEvents(read)));
         }
     }
 
@@ -313,6 +343,9 @@ impl<R> NodeProcess<R> {
     /// Queues the result of a read that the driver has made.
     pub(super) fn end_read(&mut self, result: Work) {
         self.delivery.n_reads = self.delivery.n_reads.saturating_sub(1);
+        if matches!(result, Work::EventsRead(..)) {
+            self.delivery.n_event_reads = self.delivery.n_event_reads.saturating_sub(1);
+        }
         self.delivery.work.push_back(result);
     }
 
@@ -338,10 +371,19 @@ impl<R> NodeProcess<R> {
             if let Command::LeaveGroup { group, node, incarnation } = command {
                 self.report_crash_of(ProcessId { node, incarnation }, group);
                 self.suspect_host_of(node);
+                self.hold_long_jobs(now, ProcessId { node, incarnation }, group);
             }
             self.propose_command(command);
         }
         self.process.wake_before(next_check);
+    }
+
+    /// Holds the long jobs of a silent member for its client, which may be healthy and on its way to another node.
+    fn hold_long_jobs(&mut self, now: TurnTime, member: ProcessId, group: GroupId) {
+        let claims = self.delivery.long_jobs.take(now.mono, group, member);
+        if !claims.is_empty() && self.replica.state().version() >= ClusterVersion::SECOND {
+            self.propose_command(Command::Claim { group, claims });
+        }
     }
 
     /// Removes the last process of this node from the groups that this process has not joined. It also

@@ -174,6 +174,7 @@ impl<R> NodeProcess<R> {
         }
         // The member keeps its state when the leader changes.
         self.delivery.work.retain(|work| matches!(work, Work::MemberTurn));
+        self.delivery.waiting_reads.clear();
         self.delivery.is_advance_queued = false;
         self.delivery.sent_sections.clear();
         self.instances.screened_batches = ScreenedBatches::default();

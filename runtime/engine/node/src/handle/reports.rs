@@ -172,6 +172,11 @@ impl Reports {
         self.node.parts.instances.links.describe(id)
     }
 
+    /// The Rust instances that are connected to this node, each with the age of its connection.
+    pub fn connected_instances(&self) -> BTreeMap<NodeId, Duration> {
+        self.node.parts.instances.links.connected()
+    }
+
     /// The instances whose reports name a group or a topic within a scope.
     pub fn instances_within(&self, scope: &Scope) -> BTreeSet<NodeId> {
         let reports =

@@ -265,7 +265,12 @@ impl Claims {
         self.named_at.retain(|_, at| now < *at + FENCED_WAIT);
         for (event, claim) in replicated {
             let may_run = !self.has_list || self.named_at.contains_key(event);
-            let holds_key = may_run && claim.instance != claimant.instance;
+            // This instance may rejoin before its client has listed its tokens again.
+            let holds_key = if claim.instance == claimant.instance {
+                matches!(claim.kind, ClaimKind::Hold { .. })
+            } else {
+                may_run
+            };
             if !holds_key && !self.undecided.contains_key(event) {
                 changes.end.push(*claim);
             }

@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_types::claim::ClaimKind;
+
 use crate::http_consumers::request::{Holder, LeasedEvent};
 use crate::http_consumers::token::Token;
 
@@ -11,6 +13,10 @@ use crate::http_consumers::token::Token;
 pub(super) const GRACE_MIN: Duration = Duration::from_secs(3);
 /// The same for a long job, which is more expensive to restart than to wait for.
 const GRACE_MAX: Duration = Duration::from_secs(15);
+/// The runtime from which a job is held for its client if this node goes silent. Shorter jobs are cheaper to repeat.
+const LONG_JOB: Duration = Duration::from_secs(1);
+/// The least time for which it is held. A client notices a silent node only when a request times out.
+const HOLD_MIN: Duration = Duration::from_secs(7);
 
 #[derive(Debug)]
 pub(super) struct Lease {
@@ -74,9 +80,19 @@ impl Lease {
 
     /// Shortens the lease after a disconnection, to about as long as its jobs have run.
     pub(super) fn start_grace(&mut self, timeout_factor: u32, now: Duration) {
-        let runtime = now.saturating_sub(self.opened_at).max(self.longest_runtime);
-        let grace = runtime.min(GRACE_MAX).max(GRACE_MIN * timeout_factor);
+        let grace = self.runtime(now).min(GRACE_MAX).max(GRACE_MIN * timeout_factor);
         self.expires_at = self.expires_at.min(now + grace);
+    }
+
+    /// How its events wait for their client if this node goes silent; `None` if they don't.
+    pub(super) fn hold(&self, now: Duration) -> Option<ClaimKind> {
+        let runtime = self.runtime(now);
+        let seconds = runtime.clamp(HOLD_MIN, GRACE_MAX).as_secs() as u8;
+        (runtime >= LONG_JOB).then_some(ClaimKind::Hold { seconds })
+    }
+
+    fn runtime(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.opened_at).max(self.longest_runtime)
     }
 
     /// Whether the lease expired while its client was silent. A client that still reports on other leases has not

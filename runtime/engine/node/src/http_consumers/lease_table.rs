@@ -409,6 +409,18 @@ impl LeaseTable {
         self.open_events().map(keep).collect()
     }
 
+    /// The claims that hold the long jobs for the client if this node goes silent.
+    pub(super) fn hold_claims(&self, claimant: Claimant, now: Duration) -> Vec<Claim> {
+        let mut claims = Vec::new();
+        for lease in self.leases.values() {
+            let Some(kind) = lease.hold(now) else { continue };
+            let hold =
+                |event: &LeasedEvent| claimant.claim(kind, &event.token, self.row_hash(event));
+            claims.extend(lease.iter().map(hold));
+        }
+        claims
+    }
+
     pub(super) fn open_events(&self) -> impl Iterator<Item = &LeasedEvent> {
         self.leases.values().flat_map(Lease::iter)
     }

@@ -1,5 +1,6 @@
 //! Notices: the messages that a node sends on a socket without a request.
 
+use tidings_api::NodesNotice;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 use crate::http_consumers::token::Token;
@@ -14,6 +15,8 @@ pub enum Notice {
     Draining,
     /// A leased event is cancelled, so the client should interrupt its handler.
     Cancel { service: String, token: Token },
+    /// The URLs of the cluster's nodes.
+    Nodes(NodesNotice),
 }
 
 /// Sends notices to the client of one socket. It is cheap to clone, and does not keep the socket open.

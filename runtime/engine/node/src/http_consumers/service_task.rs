@@ -15,6 +15,7 @@ use std::time::Duration;
 use tidings_actors::cluster::GroupPosition;
 use tidings_actors::delivery::worker_inbox::WorkerInbox;
 use tidings_actors::error::CommandError;
+use tidings_actors::messages::peer_message::PeerMessage;
 use tidings_actors::status::read_models::CatchUpRound;
 use tidings_actors::status::registry::ServiceStatus;
 use tidings_actors::telemetry::incidents::IncidentKind;
@@ -25,6 +26,7 @@ use tidings_state_machine::StateMachine;
 use tidings_types::claim::Claim;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
+use tidings_types::offset::TopicOffset;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
@@ -39,11 +41,14 @@ use crate::http_consumers::lease::{GRACE_MIN, Lease};
 use crate::http_consumers::lease_table::Membership;
 use crate::http_consumers::request::{Consumer, Reply, Request};
 use crate::http_consumers::service::{DECISION_INTERVAL, LEAVE_AFTER, Service, SharedService};
+use crate::peers::ToPeers;
 
 /// How often the task looks for expired leases, withdrawn permissions, disconnected clients and a drain.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a service without leases and claims checks whether its client has moved to another host.
 const IDLE_SYNC_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the other nodes are told of long jobs that they know already.
+const LONG_JOBS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a read model waits for the position of its group.
 const POSITIONS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a draining node keeps its leases, so that short handlers can finish.
@@ -93,6 +98,8 @@ pub(super) async fn run(
             sync_at: Duration::ZERO,
             drains_since: None,
             has_moved: false,
+            long_jobs: BTreeSet::new(),
+            long_jobs_told_at: Duration::ZERO,
             goal: None,
             was_behind: consumer.plan.is_broadcast,
         };
@@ -150,6 +157,9 @@ struct ServiceTask<'a> {
     drains_since: Option<Duration>,
     /// Whether the client continues at another instance.
     has_moved: bool,
+    /// The long jobs of which the other nodes were last told, and when.
+    long_jobs: BTreeSet<TopicOffset>,
+    long_jobs_told_at: Duration,
     goal: Option<Goal>,
     /// Whether it was a read model that is behind, as of the last check.
     was_behind: bool,
@@ -268,9 +278,30 @@ impl ServiceTask<'_> {
         }
         if self.member.consumer.plan.is_broadcast {
             self.check_read_model().await;
+        } else if has_work || !self.long_jobs.is_empty() {
+            self.tell_long_jobs(now);
         }
         if self.member.node.condition().is_draining() {
             self.check_drain(now).await;
+        }
+    }
+
+    /// Tells the other nodes which events to hold for the client if this node goes silent.
+    fn tell_long_jobs(&mut self, now: Duration) {
+        let Membership { node, group, .. } = self.member;
+        let Some(claimant) = self.member.claimant() else { return };
+        let claims = self.turn(|service, now| {
+            if service.can_move() { service.table.hold_claims(claimant, now) } else { Vec::new() }
+        });
+        let events: BTreeSet<_> = claims.iter().map(|claim| claim.event).collect();
+        let is_repeat_due =
+            !events.is_empty() && now >= self.long_jobs_told_at + LONG_JOBS_INTERVAL;
+        if events != self.long_jobs || is_repeat_due {
+            self.long_jobs = events;
+            self.long_jobs_told_at = now;
+            let message =
+                PeerMessage::LongJobs { group: *group, instance: claimant.instance, claims };
+            node.parts.peers.address.tell(ToPeers::Broadcast(message));
         }
     }
 

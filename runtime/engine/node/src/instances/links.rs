@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tidings_actors::instance::rpcs::InstanceReport;
@@ -13,6 +14,7 @@ use tidings_state_machine::StateMachine;
 use tidings_types::credential::Verifier;
 use tidings_types::id::{Incarnation, NodeId, ProcessId};
 use tidings_types::name::{GroupName, service_of};
+use tokio::time::Instant;
 
 use crate::instances::relay::Relay;
 
@@ -35,7 +37,7 @@ pub(crate) enum LinkSender {
 }
 
 impl LinkSender {
-    fn send(&self, body: Body) {
+    pub(super) fn send(&self, body: Body) {
         match self {
             Self::Socket(sender) => sender.send(body),
             Self::Relay { relay, host, link } => {
@@ -128,6 +130,7 @@ pub(crate) struct InstanceLinks(Mutex<BTreeMap<NodeId, LinkEntry>>);
 struct LinkEntry {
     link: Arc<InstanceLink>,
     is_up: bool,
+    linked_at: Instant,
     report: Option<Arc<InstanceReport>>,
     /// The groups whose services the instance has to restart. The answer to its next report names them.
     restarts: BTreeSet<GroupName>,
@@ -153,7 +156,13 @@ impl InstanceLinks {
         let report = same_process.and_then(|it| it.report.clone());
         entries.insert(
             link.instance,
-            LinkEntry { link: Arc::clone(link), is_up: true, report, restarts: BTreeSet::new() },
+            LinkEntry {
+                link: Arc::clone(link),
+                is_up: true,
+                linked_at: Instant::now(),
+                report,
+                restarts: BTreeSet::new(),
+            },
         );
         before.filter(|it| it.is_up).map(|it| it.link)
     }
@@ -165,6 +174,15 @@ impl InstanceLinks {
 
     pub(crate) fn get(&self, instance: NodeId) -> Option<Arc<InstanceLink>> {
         self.0.lock().get(&instance).filter(|it| it.is_up).map(|it| Arc::clone(&it.link))
+    }
+
+    /// The instances that are connected to this node's port, each with the age of its connection.
+    pub(crate) fn connected(&self) -> BTreeMap<NodeId, Duration> {
+        let entries = self.0.lock();
+        let connected = entries
+            .iter()
+            .filter(|(_, entry)| entry.is_up && entry.link.sender.relayed().is_none());
+        connected.map(|(&id, entry)| (id, entry.linked_at.elapsed())).collect()
     }
 
     /// The links that a node relays.

@@ -7,6 +7,8 @@
 //! Each link, and each credential, can have only a few megabytes in the mailbox of the PubSub actor.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +17,11 @@ use bytes::Bytes;
 use tidings_actors::error::CommandError;
 use tidings_actors::messages::peer_message::{BUNDLE_MESSAGES_MAX, PeerMessage};
 use tidings_actors::process::ProcessHandle;
-use tidings_link::bind_socket;
 use tidings_link::instances::{
     Acceptor, Admission, Applicant, Connection, Greeting, HandshakeError, Refusal, channel,
 };
 use tidings_link::log_limit::LogLimit;
+use tidings_link::{Body, bind_socket};
 use tidings_replica::Replica;
 use tidings_types::codec::decode_shared;
 use tidings_types::credential::Verifier;
@@ -29,15 +31,17 @@ use tidings_types::layout::command::Command;
 use tidings_types::limits::{
     CALL_TIMEOUT, CREDENTIAL_INBOUND_BYTES_MAX, INSTANCE_INBOUND_BYTES_MAX, LINK_SILENT_MAX,
 };
+use tidings_types::version::ClusterVersion;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 use crate::instances::links::{InstanceEvent, InstanceLink, LinkSender};
 use crate::instances::{FromInstance, Instances};
+use crate::peers::endpoints::KnownEndpoints;
 use crate::replica::ReplicaClient;
 
 /// Connections that have not proved a credential yet. For a further one, the oldest is closed.
@@ -62,6 +66,7 @@ pub(crate) struct Port {
     pub(crate) process: ProcessHandle,
     pub(crate) replica: Arc<ReplicaClient>,
     pub(crate) instances: Arc<Instances>,
+    pub(crate) endpoints: watch::Receiver<KnownEndpoints>,
 }
 
 /// Opens the port for instances. It must be called on the runtime that runs [`accept`].
@@ -244,6 +249,27 @@ async fn run_link(
         }
     };
     report(InstanceEvent::Up, None);
-    let end = connection.run(outbound, LINK_SILENT_MAX * timeout_factor, receive).await;
+    let follows_cluster = connection.version >= ClusterVersion::SECOND;
+    let end = tokio::select! {
+        end = connection.run(outbound, LINK_SILENT_MAX * timeout_factor, receive) => end,
+        never = tell_addresses(port.endpoints.clone(), &link.sender), if follows_cluster => match never {},
+    };
     report(InstanceEvent::Down(end), None);
+}
+
+/// Tells an instance where the nodes admit instances, now and after each change.
+async fn tell_addresses(
+    mut endpoints: watch::Receiver<KnownEndpoints>,
+    sender: &LinkSender,
+) -> Infallible {
+    loop {
+        let known = Arc::clone(&endpoints.borrow_and_update());
+        let addresses = known
+            .iter()
+            .filter_map(|(&node, endpoints)| Some((node, endpoints.instances_address.clone()?)));
+        sender.send(Body::encoding(PeerMessage::InstanceAddresses(addresses.collect())));
+        if endpoints.changed().await.is_err() {
+            return pending().await;
+        }
+    }
 }

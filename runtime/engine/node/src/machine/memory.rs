@@ -43,12 +43,15 @@ pub(crate) struct StoreSizes {
 }
 
 impl MemoryBudget {
-    /// The smallest budget with full sizes. It also stands in where the memory is unknown, as on macOS.
+    /// The smallest budget with full sizes. It also stands in where the memory is unknown.
     pub(crate) const FULL: Self = Self { n_bytes: FULL_SCALE_BYTES };
 
     /// The configured budget, or the memory of the container or the machine if that is lower.
     pub(crate) fn new(configured_bytes: Option<usize>) -> Self {
-        Self::lowest_of(configured_bytes, memory_bytes(|path| fs::read_to_string(path).ok()))
+        let available_bytes = memory_bytes(|path| fs::read_to_string(path).ok());
+        #[cfg(target_os = "macos")]
+        let available_bytes = available_bytes.or_else(macos::memory_bytes);
+        Self::lowest_of(configured_bytes, available_bytes)
     }
 
     /// With a budget above the available memory, the kernel would kill the node before backpressure starts.
@@ -107,9 +110,32 @@ impl StoreSizes {
     }
 }
 
-/// The resident size of this process. `None` where the system does not tell, as on macOS.
+/// The resident size of this process. `None` where the system does not tell.
+#[cfg(not(target_os = "macos"))]
 pub(crate) fn resident_bytes() -> Option<usize> {
     bytes_in(&fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")
+}
+
+#[cfg(target_os = "macos")]
+pub(crate) use macos::resident_bytes;
+
+#[cfg(target_os = "macos")]
+mod macos {
+    use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System, get_current_pid};
+
+    pub(super) fn memory_bytes() -> Option<usize> {
+        let mut system = System::new();
+        system.refresh_memory();
+        usize::try_from(system.total_memory()).ok().filter(|&n_bytes| n_bytes > 0)
+    }
+
+    pub(crate) fn resident_bytes() -> Option<usize> {
+        let pid = get_current_pid().ok()?;
+        let mut system = System::new();
+        let memory = ProcessRefreshKind::nothing().with_memory();
+        system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, memory);
+        system.process(pid)?.memory().try_into().ok()
+    }
 }
 
 /// The size in a line such as `MemTotal:  8388608 kB`.

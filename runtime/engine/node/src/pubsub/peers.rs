@@ -1,13 +1,14 @@
 //! Routes the news from the links to other nodes.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use ractor::RpcReplyPort;
 use tidings_actors::actors::pubsub::Role;
 use tidings_actors::error::CommandError;
 use tidings_actors::messages::address::send_reply;
-use tidings_actors::messages::peer_message::{PeerMessage, PeerRequest, RelayedEvent};
+use tidings_actors::messages::peer_message::{Endpoints, PeerMessage, PeerRequest, RelayedEvent};
 use tidings_actors::messages::pending_requests::PeerResult;
 use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_core::{Input, Leader};
@@ -16,10 +17,12 @@ use tidings_node_core::NodeInput;
 use tidings_types::id::NodeId;
 use tidings_types::layout::acks::cut_message;
 use tidings_types::limits::FOLLOWER_WAITS_FOR;
+use tidings_types::version::ClusterVersion;
 use tracing::error;
 
 use crate::peers::ToPeers;
 use crate::peers::answers::commit_index;
+use crate::peers::endpoints::advertised;
 use crate::pubsub::{EXIT_REPLACE, NodeRole};
 
 impl NodeRole {
@@ -32,7 +35,39 @@ impl NodeRole {
                 }
             }
             ToPeers::Ask(peer, request, port) => self.driver.links.ask(peer, request, port),
+            ToPeers::Broadcast(message) => self.broadcast(&message),
+            ToPeers::ServesHttp { address, has_tls } => {
+                let scheme = if has_tls { "https" } else { "http" };
+                let url = self.advertise(address).map(|address| format!("{scheme}://{address}"));
+                self.broadcast(&PeerMessage::Endpoints(self.set_own_endpoints(url)));
+            }
             ToPeers::WaitForLeaving(port) => self.leaving.wait(port),
+        }
+    }
+
+    /// The `host:port` of one of this node's listeners; `None` on a lone node.
+    fn advertise(&self, listener: SocketAddr) -> Option<String> {
+        advertised(listener, &self.node.parts.peers.carrier.as_ref()?.address())
+    }
+
+    pub(super) fn set_own_endpoints(&self, url: Option<String>) -> Endpoints {
+        let listener = self.node.parts.instances.listens_on;
+        let instances_address = listener.and_then(|listener| self.advertise(listener));
+        let endpoints = Endpoints { url, instances_address };
+        self.node.parts.peers.endpoints.set(self.node.id(), endpoints.clone());
+        endpoints
+    }
+
+    fn broadcast(&self, message: &PeerMessage) {
+        for &peer in self.driver.links.linked() {
+            self.send_if_understood(peer, message.clone());
+        }
+    }
+
+    fn send_if_understood(&self, peer: NodeId, message: PeerMessage) {
+        let transport = self.driver.links.transport();
+        if transport.version_of(peer) >= ClusterVersion::SECOND {
+            transport.send_message(peer, message);
         }
     }
 
@@ -42,6 +77,8 @@ impl NodeRole {
         self.node.note_incident(IncidentKind::NodeReachable, None, format!("{peer} is reachable"));
         let input = self.driver.link_up(peer);
         self.take(input);
+        let endpoints = self.node.parts.peers.endpoints.get(self.node.id());
+        self.send_if_understood(peer, PeerMessage::Endpoints(endpoints));
         self.disconnect_removed_nodes();
     }
 
@@ -107,8 +144,16 @@ impl NodeRole {
                 relay.pass_to_instance(link, event);
             }
             PeerMessage::RelayReceived { n_bytes } => relay.confirmed(from, n_bytes),
-            // Only instances need it. A node finds the cause itself.
-            PeerMessage::Stall { .. } => {}
+            PeerMessage::Endpoints(endpoints) => {
+                if self.core.replica().removed().all(|removed| removed != from) {
+                    self.node.parts.peers.endpoints.set(from, endpoints);
+                }
+            }
+            PeerMessage::LongJobs { group, instance, claims } => {
+                self.take(NodeInput::LongJobs { group, instance, claims });
+            }
+            // Only instances need these.
+            PeerMessage::Stall { .. } | PeerMessage::InstanceAddresses(_) => {}
         }
     }
 
@@ -144,6 +189,9 @@ impl NodeRole {
         let Some(carrier) = &self.node.parts.peers.carrier else { return };
         let removed: BTreeSet<NodeId> = self.core.replica().removed().collect();
         self.n_removed = removed.len();
+        for &node in &removed {
+            self.node.parts.peers.endpoints.remove(node);
+        }
         let links = &self.driver.links;
         for link in carrier.links().into_iter().filter(|link| removed.contains(&link.peer)) {
             if links.linked().contains(&link.peer) {

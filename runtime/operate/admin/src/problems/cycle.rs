@@ -1,6 +1,6 @@
 //! The problem of a group whose emitted events keep coming back to it.
 
-use tidings_api::{ProblemInfo, ProblemKind, ServiceInfo, Severity, shell_quote};
+use tidings_api::{ProblemInfo, ProblemKind, ServiceInfo, Severity, show_event_command};
 
 use crate::problems::text::{problem, quoted};
 use crate::recorder::cycles::Cycle;
@@ -18,7 +18,7 @@ pub(crate) fn event_cycle(group: &ServiceInfo, cycle: &Cycle) -> ProblemInfo {
         ),
         base_service: Some(group.base_service.clone()),
         service: Some(name.clone()),
-        command: format!("tidings event show {}", shell_quote(id)),
+        command: show_event_command(id),
         ..problem(
             Severity::Warning,
             ProblemKind::EventCycle,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings_api::{ProblemInfo, ProblemKind, ServiceInfo, Severity, shell_quote};
+use tidings_api::{ProblemInfo, ProblemKind, ServiceInfo, Severity, show_event_command};
 use tidings_types::limits::{
     DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_PER_SECOND, KEPT_ANSWERS_PER_SECOND,
     RECENTLY_SCHEDULED_IDS_MAX, WAITING_IDS_MAX,
@@ -76,7 +76,7 @@ pub(crate) fn emitted(group: &ServiceInfo, newest: &EmittedDuplicate, topic: &st
         ),
         base_service: Some(group.base_service.clone()),
         service: Some(group.name.clone()),
-        command: format!("tidings event show {}", shell_quote(&newest.cause)),
+        command: show_event_command(&newest.cause),
         ..problem(
             Severity::Notice,
             ProblemKind::EmittedDuplicate,

@@ -2,9 +2,9 @@
 
 use tidings_actors::status::bridge::bridge_name;
 use tidings_api::{
-    BacklogInfo, EventTypeInfo, LargeStateInfo, NodeWorkersInfo, PausedBy, ProblemInfo,
-    ProblemKind, ServiceInfo, ServiceState, Severity, UnhealthyMemberInfo, UnreadableStateInfo,
-    WaitReason, WorkersState, printable, shell_quote,
+    BacklogInfo, CommandLine, EventTypeInfo, LargeStateInfo, NodeWorkersInfo, PausedBy,
+    ProblemInfo, ProblemKind, ServiceInfo, ServiceState, Severity, UnhealthyMemberInfo,
+    UnreadableStateInfo, WaitReason, WorkersState, printable, shell_option, shell_quote,
 };
 use tidings_config::quantity::show_size;
 use tidings_types::credential::TopicPattern;
@@ -369,7 +369,7 @@ impl GroupProblems<'_> {
             let is_read = |it: &EventTypeInfo| {
                 !it.handled_by.is_empty() && TopicPattern::text_includes(&it.topic, topic)
             };
-            let command = if types.is_empty() || types.iter().any(is_read) { format!("forget {name} --type {}", shell_quote(&kind)) } else { format!("unsubscribe {name}") };
+            let command = if types.is_empty() || types.iter().any(is_read) { format!("forget {name} {}", shell_option("--type", &kind)) } else { format!("unsubscribe {name}") };
             let command = format!("tidings service {command} --topic {} --dry-run", shell_quote(topic));
             ProblemInfo { command, ..self.problem(Severity::Error, ProblemKind::NoHandler, title, detail) }
         })
@@ -562,7 +562,7 @@ impl GroupProblems<'_> {
             Some(ProblemInfo {
                 error: Some(first.last_error.clone()),
                 since: Some(first.since.clone()),
-                command: format!("tidings dead ls {name} --type {}", shell_quote(&kind)),
+                command: format!("tidings dead ls {name} {}", shell_option("--type", &kind)),
                 ..self.problem(Severity::Critical, ProblemKind::Undecodable, title, detail)
             })
         });
@@ -725,10 +725,10 @@ impl GroupProblems<'_> {
     }
 }
 
-/// The command that shows a key; `None` if the key cannot be copied from a terminal, or looks like a flag.
+/// The command that shows a key; `None` if no shell can pass the key.
 fn state_command(group: &str, key: &str) -> Option<String> {
-    let can_be_typed = printable(key) == key && !key.starts_with('-');
-    can_be_typed.then(|| format!("tidings state get {group} {}", shell_quote(key)))
+    let command = CommandLine::new("tidings state get").operand(group).operand(key);
+    (!key.contains('\0')).then(|| command.to_string())
 }
 
 fn dead_letter_command(group: &str, event: &str) -> String {

@@ -26,7 +26,11 @@ pub(super) fn of_instances(
     let wanted = instances.iter().filter(|instance| !instance.is_revoked);
     let (lost, linked): (Vec<_>, Vec<_>) = wanted.partition(|it| it.state == InstanceState::Lost);
     let mut problems = troubled_services(&linked, groups);
+    let (cut_off, lost): (Vec<_>, Vec<_>) =
+        lost.into_iter().partition(|instance| !instance.unreached_nodes.is_empty());
     problems.extend(lost_instances(&lost));
+    problems.extend(unreached_nodes(&cut_off, Severity::Error));
+    problems.extend(unreached_nodes(&linked, Severity::Warning));
     problems.extend(silent_instances(&linked));
     problems.extend(closed_ports(nodes).filter(|_| !instances.is_empty()));
     problems
@@ -57,6 +61,38 @@ fn lost_instances(lost: &[&InstanceInfo]) -> Vec<ProblemInfo> {
         }
     };
     by_credential.into_iter().map(describe).collect()
+}
+
+/// One problem for the instances that cannot reach the same nodes. It is an error if the leader is among these.
+fn unreached_nodes(instances: &[&InstanceInfo], severity: Severity) -> Vec<ProblemInfo> {
+    let mut by_nodes = BTreeMap::<&[String], Vec<String>>::new();
+    for instance in instances.iter().filter(|instance| !instance.unreached_nodes.is_empty()) {
+        let name = format!("{} of {}", with_process(instance), instance.credential);
+        by_nodes.entry(&instance.unreached_nodes).or_default().push(name);
+    }
+    let consequence = if severity == Severity::Error {
+        "That includes the leader, so they cannot publish or handle events."
+    } else {
+        "They stop working if an unreached node becomes the leader."
+    };
+    let describe = |(nodes, ids): (&[String], Vec<String>)| {
+        let n_instances = count(ids.len() as u64, "instance", "instances");
+        let nodes = names(nodes);
+        ProblemInfo {
+            detail: format!(
+                "These instances reach other nodes, but not {nodes}: {}. {consequence} Check that their firewall or \
+                 proxy leads to each node's instances.listen, or add the nodes to their TIDINGS_CONNECT.",
+                names(&ids)
+            ),
+            command: COMMAND.to_owned(),
+            ..problem(
+                severity.clone(),
+                ProblemKind::NodeUnreached,
+                format!("{n_instances} cannot reach {nodes}"),
+            )
+        }
+    };
+    by_nodes.into_iter().map(describe).collect()
 }
 
 /// One problem for the instances that run the same services.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidings_api::{
-    ProblemInfo, ProblemKind, ServiceInfo, Severity, UnreceivedSignalsInfo, printable, shell_quote,
+    CommandLine, ProblemInfo, ProblemKind, ServiceInfo, Severity, UnreceivedSignalsInfo,
 };
 
 use crate::problems::text::{count, problem, quoted};
@@ -96,11 +96,10 @@ pub(crate) fn deadlock(mut runs: BTreeMap<String, AskingRun>) -> Option<ProblemI
         ),
         base_service: Some(first.service.clone()),
         service: Some(first.service.clone()),
-        command: format!(
-            "tidings workflow show {} {}",
-            first.service,
-            shell_quote(&printable(&first.key))
-        ),
+        command: CommandLine::new("tidings workflow show")
+            .operand(&first.service)
+            .operand(&first.key)
+            .to_string(),
         ..problem(Severity::Error, ProblemKind::WorkflowDeadlock, title)
     })
 }

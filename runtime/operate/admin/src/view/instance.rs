@@ -135,6 +135,7 @@ impl OpenInstance {
             address: link.as_ref().map(|link| link.address.clone()).unwrap_or_default(),
             state: state(link.as_ref().is_some_and(|link| link.is_up), report),
             silent_ms: report.silent_ms,
+            unreached_nodes: Vec::new(),
             started_at: (report.started_ms > 0).then(|| time_text(report.started_ms)),
             joined_services: groups,
             services: services

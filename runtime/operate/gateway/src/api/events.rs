@@ -40,7 +40,10 @@ pub(crate) async fn read(api: Api, call: Call<ReadEvents>) -> ApiResult<EventPag
         None => Offset::new(api.admin().topics().get(&name).await?.start),
     };
     let format = page_format(call.request.http.headers());
-    let page = fill(&api, &name, Page::new(format, &name, from, events_max)).await?;
+    let mut page = Page::new(format, &name, from, events_max);
+    // With many slow readers, each gets a short page instead of a long wait.
+    page.limit_bytes(api.responses().available(call.request.caller().credential()) / 2);
+    let page = fill(&api, &name, page).await?;
     let next = HeaderValue::from(page.next().get());
     let content_type = HeaderValue::from_static(format.media_type());
     let headers = [(header::CONTENT_TYPE, content_type), (NEXT, next)];
@@ -70,7 +73,7 @@ async fn search(
 /// size, so that ten thousand events of one mebibyte are never in memory together.
 async fn fill(api: &Api, name: &TopicName, mut page: Page) -> Result<Page, Problem> {
     let end = api.handle().reader().topic(name).await?.end;
-    let mut n_step = READ_EVENTS_FIRST;
+    let mut n_step = if page.bytes_max() < READ_BYTES_AIM { 1 } else { READ_EVENTS_FIRST };
     while !page.is_full() {
         let n_events = n_step.min(page.n_left());
         let events = api.admin().events().read(name, page.next(), n_events).await?;
@@ -79,7 +82,7 @@ async fn fill(api: &Api, name: &TopicName, mut page: Page) -> Result<Page, Probl
             break;
         }
         let n_bytes: usize = events.iter().map(|(_, event)| event.encoded_bytes()).sum();
-        n_step = next_step(events.len(), n_bytes);
+        n_step = next_step(events.len(), n_bytes, page.bytes_max());
         for (offset, event) in &events {
             if page.is_full() {
                 break;
@@ -92,9 +95,9 @@ async fn fill(api: &Api, name: &TopicName, mut page: Page) -> Result<Page, Probl
 
 /// Number of events for the next read, assuming that they have the size of the events in the last
 /// read.
-fn next_step(n_events: usize, n_bytes: usize) -> usize {
+fn next_step(n_events: usize, n_bytes: usize, page_bytes: usize) -> usize {
     let bytes_each = n_bytes.div_ceil(n_events.max(1)).max(1);
-    (READ_BYTES_AIM / bytes_each).clamp(1, PAGE_EVENTS_MAX)
+    (READ_BYTES_AIM.min(page_bytes) / bytes_each).clamp(1, PAGE_EVENTS_MAX)
 }
 
 pub(crate) async fn history(api: Api, call: Call<ShowEvent>) -> ApiResult<DeliveryHistoryInfo> {
@@ -136,9 +139,9 @@ mod tests {
 
     #[test]
     fn steps_follow_the_size_of_events() {
-        assert_eq!(next_step(16, 16 * 1_024), 1_024);
-        assert_eq!(next_step(16, 16 << 20), 1);
-        assert_eq!(next_step(1, 0), PAGE_EVENTS_MAX);
-        assert_eq!(next_step(1, usize::MAX), 1);
+        assert_eq!(next_step(16, 16 * 1_024, READ_BYTES_AIM), 1_024);
+        assert_eq!(next_step(16, 16 << 20, READ_BYTES_AIM), 1);
+        assert_eq!(next_step(1, 0, READ_BYTES_AIM), PAGE_EVENTS_MAX);
+        assert_eq!(next_step(1, usize::MAX, READ_BYTES_AIM), 1);
     }
 }

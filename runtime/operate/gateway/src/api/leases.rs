@@ -24,7 +24,6 @@ use tidings_types::layout::reply::{asked_name, caller_of, ticket_of};
 use tidings_types::layout::row::Row;
 use tidings_types::name::GroupName;
 use tidings_types::offset::TopicOffset;
-use tidings_types::quota::Quota;
 use tidings_types::seam::millis;
 use tidings_types::workflow::is_run_command;
 
@@ -38,8 +37,8 @@ use crate::consumer::{client_id, consumer, lease_call, wrong};
 use crate::event_request::parse_object;
 use crate::forward::Forwardable;
 use crate::limits::{
-    BODIES_BYTES_MAX, CREDENTIAL_CHECK_INTERVAL, FORWARDED_WAIT_MS, LEASE_REQUEST_BYTES_MAX,
-    LISTED_TOKEN_BYTES, WORKER_BYTES,
+    CREDENTIAL_CHECK_INTERVAL, FORWARDED_WAIT_MS, LEASE_REQUEST_BYTES_MAX, LISTED_TOKEN_BYTES,
+    WORKER_BYTES,
 };
 use crate::problem::Problem;
 
@@ -150,9 +149,7 @@ impl CheckedRequest {
             Ok((consumer, lease_call(&body, caller.secret())?))
         };
         let (consumer, lease) = caller.parse(api.handle(), body.bytes.len(), parser).await?;
-        let reserve =
-            |name| api.handle().quotas().reservation(name, Quota::RequestBytes, BODIES_BYTES_MAX);
-        let mut workers = caller.credential().map(reserve);
+        let mut workers = api.quota_of(caller);
         if let Some(workers) = &mut workers {
             workers
                 .grow(WORKER_BYTES * consumer.plan.workers.unwrap_or(lease.terms.n_events_max))?;

@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode};
+use memchr::memchr_iter;
 use tidings_actors::publish::RawPublisher;
 use tidings_admin::error::FindError;
 use tidings_api::error_codes;
@@ -23,7 +24,7 @@ use tidings_types::layout::headers::program_as_publisher;
 use tidings_types::limits::PUBLISH_TIMEOUT;
 use tidings_types::name::TopicName;
 use tidings_types::offset::EventPosition;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::api::replies::ReplyWait;
 use crate::api::retries::{Arrival, Retry};
@@ -35,7 +36,10 @@ use crate::event_request::{
     EventRequest, TraceContext, inherit_trace_context, name_publisher, read_cloud_events,
     read_lines, read_one,
 };
-use crate::limits::{ADMISSION_TIMEOUT, BODY_BYTES_MAX, REQUEST_ENCODED_BYTES_MAX};
+use crate::limits::{
+    ADMISSION_TIMEOUT, BODY_BYTES_MAX, MEMORY_WAIT, PARSED_EVENT_BYTES, REQUEST_ENCODED_BYTES_MAX,
+    UNCOUNTED_BYTES_MAX,
+};
 use crate::params::{PublishFormat, publish_content, topic};
 use crate::problem::Problem;
 
@@ -111,6 +115,14 @@ impl<'a> Publication<'a> {
     ) -> ApiResult<PublishedInfo> {
         let Self { name, id, headers, mut retry, arrival } = self;
         let PublishOptions { format, query, trace } = options;
+        let scratch = match scratch_bytes(format, &body.bytes) {
+            ..=UNCOUNTED_BYTES_MAX => None,
+            n_bytes => Some(
+                api.scratch()
+                    .take(caller.credential(), n_bytes, Instant::now() + MEMORY_WAIT)
+                    .await?,
+            ),
+        };
         let parser = || {
             let mut events = match format {
                 PublishFormat::One => vec![read_one(&body.bytes)?],
@@ -155,7 +167,7 @@ impl<'a> Publication<'a> {
             Box::pin(publish_all(api, caller, name, id, events, arrival)).await?
         };
         // A request that waits must not hold the memory for bodies.
-        drop(body);
+        drop((body, scratch));
         if let Some(retry) = &retry {
             Box::pin(retry.warn_if_forgotten(api.handle(), &mut published)).await;
         }
@@ -164,6 +176,19 @@ impl<'a> Publication<'a> {
             None => json(StatusCode::CREATED, &published),
         }
     }
+}
+
+/// An estimate of the memory that a body's events take until they are stored.
+fn scratch_bytes(format: PublishFormat, body: &[u8]) -> usize {
+    /// No CloudEvent is shorter.
+    const CLOUD_EVENT_BYTES_MIN: usize = 50;
+    let n_events = match format {
+        PublishFormat::One | PublishFormat::CloudEvent => 1,
+        PublishFormat::Lines => 1 + memchr_iter(b'\n', body).count(),
+        PublishFormat::CloudEventBatch => body.len() / CLOUD_EVENT_BYTES_MIN,
+    };
+    // The section, and its compressed form.
+    n_events * PARSED_EVENT_BYTES + 2 * body.len()
 }
 
 /// Finds a topic whose creation this node may not have applied yet.

@@ -182,6 +182,9 @@ pub(super) fn encode_notice(notice: Notice) -> Vec<u8> {
             let body = CancelNotice { service, token: token.to_string() };
             (NoticeKind::Cancel, serde_json::to_vec(&body).expect("a notice has only texts"))
         }
+        Notice::Nodes(body) => {
+            (NoticeKind::Nodes, serde_json::to_vec(&body).expect("a notice has only texts"))
+        }
     };
     encode(&NodeFrameHead { notice: Some(kind), ..Default::default() }, &body)
 }

@@ -7,7 +7,6 @@ pub(super) use without_client::{Registry, open};
 
 #[cfg(feature = "registry")]
 mod with_client {
-    use std::fs;
     use std::path::Path;
 
     use tidings_config::config::{RegistryConfig, Secret};
@@ -38,7 +37,9 @@ mod with_client {
     }
 
     fn read(setting: &str, file: &Path) -> Result<Option<String>, String> {
-        let text = (!file.as_os_str().is_empty()).then(|| fs::read_to_string(file)).transpose();
+        let text = (!file.as_os_str().is_empty())
+            .then(|| tidings_config::text_file::read(file))
+            .transpose();
         text.map_err(|error| format!("registry.{setting}: {}: {error}", file.display()))
     }
 }

@@ -1,6 +1,5 @@
 //! An outbox of the configuration, with the status that operators see.
 
-use std::fs;
 use std::sync::Arc;
 
 use tidings::postgres::Connector;
@@ -8,6 +7,7 @@ use tidings_actors::status::bridge::{BridgeStatus, bridge_group};
 use tidings_actors::status::flushes::Flushes;
 use tidings_api::{BridgeDirection, BridgeInfo};
 use tidings_config::config::OutboxConfig;
+use tidings_config::text_file;
 use tidings_types::credential::{Forbidden, TopicPattern};
 use tidings_types::name::{GroupName, TopicName};
 
@@ -73,7 +73,7 @@ impl Outbox {
 /// Reads the URL anew, so that a changed password needs no restart.
 pub(super) fn connector(config: &OutboxConfig) -> Result<Connector, String> {
     let url = match config.url.expose() {
-        "" => fs::read_to_string(&config.url_file)
+        "" => text_file::read(&config.url_file)
             .map_err(|error| format!("reading {}: {error}", config.url_file.display()))?,
         url => url.to_owned(),
     };

@@ -1,10 +1,10 @@
 //! Reaches the receiver of a webhook over HTTP or HTTPS, through the proxy that the environment names.
 
 use std::error::Error;
+use std::io;
 use std::iter::successors;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use std::{fs, io};
 
 use httpdate::parse_http_date;
 use parking_lot::Mutex;
@@ -13,6 +13,7 @@ use reqwest::{Client, Response, Url, redirect};
 use tidings_cloudevents::percent;
 use tidings_config::config::WebhookConfig;
 use tidings_config::quantity::show_duration;
+use tidings_config::text_file;
 use tokio::time::timeout;
 use tokio_rustls::rustls::crypto::aws_lc_rs;
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -60,7 +61,11 @@ impl HttpReceiver {
         let pem = if config.ca_file.as_os_str().is_empty() {
             None
         } else {
-            Some(fs::read(&config.ca_file).map_err(|error| unreadable(config, &error))?)
+            Some(
+                text_file::read(&config.ca_file)
+                    .map_err(|error| unreadable(config, &error))?
+                    .into_bytes(),
+            )
         };
         let client = new_client(config, &url, pem.as_deref())?;
         let redaction = Redaction::new(&credentials(&client, &url, config)?);
@@ -74,7 +79,8 @@ impl HttpReceiver {
             None
         } else {
             let read = tokio::fs::read(&self.config.ca_file).await;
-            Some(read.map_err(|error| unreadable(&self.config, &error))?)
+            let text = read.and_then(|bytes| text_file::read_from(&*bytes));
+            Some(text.map_err(|error| unreadable(&self.config, &error))?.into_bytes())
         };
         let mut current = self.current.lock();
         if current.pem != pem {
@@ -218,6 +224,8 @@ fn tls(config: &WebhookConfig, url: &Url, pem: Option<&[u8]>) -> Result<ClientCo
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use tidings_config::config::Secret;
 
     use super::*;

@@ -1,12 +1,13 @@
 //! The secrets with which a webhook signs its requests.
 
+use std::io;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use aws_lc_rs::hmac::{HMAC_SHA256, Key};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use tidings_config::config::WebhookConfig;
+use tidings_config::text_file;
 
 const PREFIX: &str = "whsec_";
 /// The sizes that Standard Webhooks allows.
@@ -27,20 +28,21 @@ impl Secrets {
         if file.as_os_str().is_empty() {
             return parse(secret.expose()).map(Self::Fixed).map_err(|why| format!("secret: {why}"));
         }
-        parse_file(file, fs::read_to_string(file))?;
+        parse_file(file, std::fs::read(file))?;
         Ok(Self::File(file.clone()))
     }
 
     pub(super) async fn keys(&self) -> Result<Vec<Key>, String> {
         match self {
             Self::Fixed(keys) => Ok(keys.clone()),
-            Self::File(file) => parse_file(file, tokio::fs::read_to_string(file).await),
+            Self::File(file) => parse_file(file, tokio::fs::read(file).await),
         }
     }
 }
 
-fn parse_file(file: &Path, content: io::Result<String>) -> Result<Vec<Key>, String> {
-    let keys = content.map_err(|error| error.to_string()).and_then(|text| parse(&text));
+fn parse_file(file: &Path, content: io::Result<Vec<u8>>) -> Result<Vec<Key>, String> {
+    let text = content.and_then(|bytes| text_file::read_from(&*bytes));
+    let keys = text.map_err(|error| error.to_string()).and_then(|text| parse(&text));
     keys.map_err(|why| format!("secret_file {}: {why}", file.display()))
 }
 

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import aiohttp
 
 from . import _transport
-from ._socket import NotSent, RawRequest, RawResponse
+from ._socket import NotSent, RawRequest, RawResponse, announced_nodes
 from .settings import Access
 
 
@@ -40,7 +40,8 @@ class HttpSession:
                     allow_redirects=False,
                 ) as response,
             ):
-                return RawResponse(response.status, await response.read())
+                nodes = announced_nodes(response.headers.get)
+                return RawResponse(response.status, await response.read(), nodes)
         except aiohttp.ClientConnectorError as error:
             raise NotSent(str(error)) from error
         except aiohttp.ClientError as error:

@@ -128,6 +128,9 @@ class AsyncSocket(asyncio.BufferedProtocol):
             return
         self._heard_at = monotonic()
         responses = protocol.receive(data)
+        if protocol.nodes:
+            self._nodes.learn(protocol.nodes.cluster, protocol.nodes.urls)
+            protocol.nodes = None
         while protocol.pushes:
             self._pass_push(*protocol.pushes.popleft())
         for id, response in responses.items():

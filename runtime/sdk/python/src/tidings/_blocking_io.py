@@ -12,13 +12,14 @@ import ssl
 import threading
 import time
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Coroutine
 from contextlib import ExitStack, suppress
 from http.client import HTTPConnection, HTTPException
 from typing import Any, Self, TypeVar
 from urllib.parse import urlsplit
 
-from ._socket import NotSent, RawRequest, RawResponse, SocketProtocol
+from ._socket import NotSent, RawRequest, RawResponse, SocketProtocol, announced_nodes
 from ._transport import Slots, Transport, http_headers, no_slot
 from .failure import describe
 from .settings import Access, Nodes
@@ -47,10 +48,10 @@ class BlockingTransport(Transport):
     def __init__(self, nodes: Nodes) -> None:
         super().__init__(nodes)
         # By node. `append` and `pop` are atomic, so the lists need no lock.
-        self._idle: dict[str, list[_Connection]] = {node: [] for node in nodes.urls}
+        self._idle: dict[str, list[_Connection]] = defaultdict(list)
 
     async def close(self) -> None:
-        for idle in self._idle.values():
+        for idle in list(self._idle.values()):
             while connection := _pop(idle):
                 connection.close()
 
@@ -155,6 +156,7 @@ class _Socket(_Connection):
         protocol.send(message)
         while (response := self._write_and_read(deadline).get(id)) is None:
             pass
+        response.nodes, protocol.nodes = protocol.nodes, None
         self.is_draining = protocol.is_draining
         self.is_reusable = protocol.is_open and not protocol.is_draining
         return response
@@ -192,7 +194,8 @@ class _Http(_Connection):
             self.sock.settimeout(_time_until(deadline))
             with self._http.getresponse() as response:
                 self.is_reusable = not response.will_close
-                return RawResponse(response.status, response.read())
+                nodes = announced_nodes(response.getheader)
+                return RawResponse(response.status, response.read(), nodes)
         except HTTPException as error:
             raise ConnectionError from error
 

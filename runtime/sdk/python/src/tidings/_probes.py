@@ -23,6 +23,7 @@ log = logging.getLogger("tidings")
 
 # All times are in seconds.
 _BLOCKED_AFTER = 5.0
+_LEADERLESS_READY_MAX = 10.0
 # Added to the longest handler timeout.
 _HUNG_AFTER = 60.0
 
@@ -105,10 +106,12 @@ class Probes:
         return any(it.is_connected for it in self._consumers)
 
     def _readiness(self, is_verbose: bool) -> _Response:
-        # Otherwise one election would take every instance out of its load balancer.
         leader = _check("leader", None, "a node answers")
         if not self._has_leader():
-            leader["is_degraded"], leader["detail"] = True, "no node answers"
+            # One election must not take every instance out of its load balancer.
+            lost_at = max(it.disconnected_at for it in self._process.subscriptions)
+            leader["ok"] = leader["is_degraded"] = monotonic() < lost_at + _LEADERLESS_READY_MAX
+            leader["detail"] = "no node answers, or the cluster has no leader"
         waiting = (f"{it.plan.name}: {it.obstacle}" for it in self._consumers if not it.is_serving)
         stopping = "the instance is stopping" if self._process.drain_deadline else None
         checks = [

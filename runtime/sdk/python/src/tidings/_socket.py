@@ -19,10 +19,12 @@ from websockets.typing import Subprotocol
 from websockets.uri import parse_uri
 
 from ._protocol import check_size
-from ._wire import CancelNotice, ClientHead, NodeHead, Problem
+from ._wire import CancelNotice, ClientHead, NodeHead, NodesNotice, Problem
 from .errors import Refused
 
 _SUBPROTOCOL = Subprotocol("tidings.v1")
+# In a plain request, this header asks for the nodes' URLs. In its response, it lists them.
+NODE_URLS = "tidings-node-urls"
 _HEAD_BYTES_MAX = 16 * 1024
 # A node that refuses the upgrade with one of these statuses would refuse any other request too.
 _GENERAL_REFUSALS = (401, 421, 429, 503)
@@ -50,6 +52,7 @@ class RawRequest(msgspec.Struct):
 class RawResponse(msgspec.Struct, gc=False):
     status: int
     content: bytes | bytearray
+    nodes: NodesNotice | None = None
 
 
 class NotSent(Exception):
@@ -84,6 +87,8 @@ class SocketProtocol:
         self.is_open = False
         # The node will stop, and wants no further requests.
         self.is_draining = False
+        # The latest announcement of the cluster's nodes, which the transport takes.
+        self.nodes: NodesNotice | None = None
         # The subscription IDs and bodies of the pushes, which the transport takes.
         self.pushes: deque[tuple[int, bytearray]] = deque()
         # The tokens of cancelled events, likewise.
@@ -182,10 +187,18 @@ class SocketProtocol:
             self.cancelled.append(msgspec.json.decode(body, type=CancelNotice).token)
         elif head.notice == "draining":
             self.is_draining = True
+        elif head.notice == "nodes":
+            self.nodes = msgspec.json.decode(body, type=NodesNotice)
 
     def _end(self, error: Exception) -> None:
         self.is_open = False
         self.error = self.error or error
+
+
+def announced_nodes(header: Callable[[str], str | None]) -> NodesNotice | None:
+    """The announcement in the headers of a plain response."""
+    cluster, urls = header("tidings-cluster"), header(NODE_URLS)
+    return NodesNotice(cluster, urls.split()) if cluster and urls else None
 
 
 def is_problem(content: bytes | bytearray) -> bool:

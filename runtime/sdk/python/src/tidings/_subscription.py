@@ -94,6 +94,8 @@ class Subscription:
         self._n_failures = 0
         self._failing_since = math.inf
         self._reports_failing_since = math.inf
+        # When the current run of failures began to be noticed.
+        self.disconnected_at = math.inf
 
     @property
     def is_connected(self) -> bool:
@@ -236,7 +238,7 @@ class Subscription:
         if not self.is_streaming:
             self.is_streaming = self._has_joined = True
             self.error, self._n_failures = None, 0
-            self._failing_since = self._reports_failing_since = math.inf
+            self._failing_since = self._reports_failing_since = self.disconnected_at = math.inf
         self._has_events |= bool(grant.events)
         self.is_catching_up = grant.is_catching_up
         # A push may have lain unread while this process was suspended or blocked.
@@ -247,6 +249,7 @@ class Subscription:
     async def _fail_over(self, error: Exception) -> None:
         nodes = self._transport.nodes
         self._failing_since = min(self._failing_since, self._confirmed_at)
+        self.disconnected_at = min(self.disconnected_at, monotonic())
         if monotonic() > self._failing_since + _SILENCE_MAX:
             self._failing_since = math.inf
             self._note(error)

@@ -12,7 +12,15 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from ._socket import NoSocket, NotSent, RawRequest, RawResponse, UpgradeRefused, is_problem
+from ._socket import (
+    NODE_URLS,
+    NoSocket,
+    NotSent,
+    RawRequest,
+    RawResponse,
+    UpgradeRefused,
+    is_problem,
+)
 from ._wire import ClientHead, Problem, Response
 from .duration import millis
 from .errors import IdInUse, Refused, TooManyRequests, Unavailable
@@ -35,6 +43,7 @@ _OUTAGE_FALLBACK_TIME = 1.0
 # A node refuses a retry if the cluster may have forgotten the ids of an attempt of this age.
 _RETRY_AGE = "tidings-retry-age-ms"
 _IDS_FORGOTTEN = "T0139"
+_OTHER_HISTORY = "T0146"
 
 
 class Slots(Protocol):
@@ -53,7 +62,7 @@ class Transport(ABC):
     def __init__(self, nodes: Nodes) -> None:
         self.nodes = nodes
         # The time at which a URL has begun to look as if it had an outage.
-        self._doubted_at = dict.fromkeys(nodes.urls, -math.inf)
+        self._doubted_at: dict[str, float] = {}
 
     @abstractmethod
     async def close(self) -> None: ...
@@ -94,7 +103,7 @@ class Transport(ABC):
         The status `refusal` ends the request although a repeat might succeed. A function for `path`
         or `head` is called for each attempt.
         """
-        n_failures, n_nodes = 0, len(self.nodes.urls)
+        n_failures, n_nodes = 0, 1
         reason = "too many other requests were waiting"
         # When the first attempt with an unknown outcome was sent.
         unknown_since: float | None = None
@@ -123,7 +132,7 @@ class Transport(ABC):
             reason = f"{node}: {answer.detail}"
             if unknown_since is None and (answer.retry == "unknown" or status == 500):
                 unknown_since = sent_at
-            n_failures += 1
+            n_failures, n_nodes = n_failures + 1, len(self.nodes.urls)
             if status != 429:
                 self.nodes.leave(node)
             if status == 429 or n_failures % n_nodes == 0:
@@ -149,7 +158,7 @@ class Transport(ABC):
     async def _attempt(
         self, node: str, access: Access, request: RawRequest, expected: type[Body], limit: float
     ) -> tuple[int, Body | Problem]:
-        began = monotonic()
+        began, access = monotonic(), self.nodes.access_to(node, access)
         is_plain = request.needs_http or began < self.nodes.http_until[node]
         send = self._over_http if is_plain else self._over_socket
         try:
@@ -163,8 +172,13 @@ class Transport(ABC):
                 status = response.status
                 if status < 300 or (status < 500 and is_problem(response.content)):
                     self._fall_back(node, reason)
+            if response.nodes:
+                self.nodes.learn(response.nodes.cluster, response.nodes.urls)
             if response.status >= 300:
-                return response.status, _problem(response.status, response.content)
+                problem = _problem(response.status, response.content)
+                if access.cluster and _is_from_other_cluster(problem):
+                    raise NotSent("this node belongs to another cluster")
+                return response.status, problem
             answer = msgspec.json.decode(response.content, type=expected)
             for warning in answer.warnings:
                 warn_once(warning)
@@ -179,7 +193,7 @@ class Transport(ABC):
     def _fall_back(self, node: str, reason: NoSocket) -> None:
         now = monotonic()
         if reason.may_be_outage:
-            if now > self._doubted_at[node] + _FALLBACK_TIME:
+            if now > self._doubted_at.get(node, -math.inf) + _FALLBACK_TIME:
                 self._doubted_at[node] = now
             if (retry_at := self._doubted_at[node] + _OUTAGE_FALLBACK_TIME) > now:
                 self.nodes.http_until[node] = retry_at
@@ -192,7 +206,8 @@ class Transport(ABC):
 
 
 def http_headers(access: Access, request: RawRequest) -> dict[str, str]:
-    return {"content-type": "application/json", **access.headers, **(request.headers or {})}
+    own = {"content-type": "application/json", NODE_URLS: "?1"}
+    return {**own, **access.headers, **(request.headers or {})}
 
 
 def no_slot() -> Unavailable:
@@ -206,6 +221,10 @@ def warn_once(warning: str) -> None:
 
 def _is_final(status: int, problem: Problem) -> bool:
     return status < 500 and problem.retry in ("never", "after_refresh")
+
+
+def _is_from_other_cluster(problem: Problem) -> bool:
+    return problem.code == _OTHER_HISTORY and "tidings-cluster" in problem.detail
 
 
 def _pause(n_rounds: int, problem: Problem) -> float:

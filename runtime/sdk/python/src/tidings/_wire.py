@@ -127,6 +127,11 @@ class CancelNotice(Struct, omit_defaults=True, gc=False):
     token: str
 
 
+class NodesNotice(Struct, omit_defaults=True, gc=False):
+    cluster: str
+    urls: list[str]
+
+
 class NewEvent(Struct, omit_defaults=True, gc=False):
     topic: str
     type: str

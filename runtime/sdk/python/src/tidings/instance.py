@@ -3,6 +3,8 @@
 import asyncio
 import logging
 import os
+import random
+import re
 import secrets
 import signal
 import socket
@@ -24,6 +26,7 @@ from ._consumer import Consumer
 from ._isolation import is_exiting_abruptly
 from ._journal import Journal
 from ._process import Process
+from ._socket import RawRequest
 from ._step_testing import StepProbe
 from ._stop import on_stop, register_hooks
 from ._threads import require_real_threads
@@ -41,6 +44,9 @@ log = logging.getLogger("tidings")
 
 # The seconds for telling a node of a stop. Without that, the node notices it a little later.
 _ANNOUNCE_TIMEOUT = 1.5
+# An instance returns to its node after so many successful probes in a row, so many seconds apart.
+_HOME_PROBES = 3
+_HOME_INTERVAL = 2.0
 # A web server starts after so many seconds even if the cluster is down.
 _LIFESPAN_WAIT = 5.0
 # Beyond the drain timeout, an exit waits so many seconds for services in another thread.
@@ -139,6 +145,7 @@ class Instance:
                 consumer.start()
                 stack.push_async_callback(consumer.close)
             stack.push_async_callback(self._drain)
+            stack.callback(asyncio.create_task(self._return_home()).cancel)
             self._stack = stack.pop_all()
         return self
 
@@ -196,6 +203,24 @@ class Instance:
         process.step_probe = self._step_probe
         return process
 
+    async def _return_home(self) -> None:
+        """Undoes each failover once its node is back. Otherwise instances would gather on one."""
+        transport = self._process.transport
+        nodes, probe = transport.nodes, RawRequest("GET", "/readyz?verbose", None, needs_http=True)
+        n_ready = 0
+        while True:
+            await asyncio.sleep(_HOME_INTERVAL * random.uniform(0.75, 1.25))
+            n_earlier, n_ready, home = n_ready, 0, nodes.home
+            if nodes.current == home:
+                continue
+            with suppress(Refused, Unavailable):
+                await transport.request_once(home, probe, Response, _HOME_INTERVAL)
+                n_ready = n_earlier + 1
+            if n_ready == _HOME_PROBES:
+                nodes.current, n_ready = home, 0
+                for subscription in self._process.subscriptions:
+                    subscription.renew()
+
     async def _drain(self) -> None:
         if await is_exiting_abruptly():
             # After an orderly stop, an event that has caused the exit would come again for ever.
@@ -229,6 +254,17 @@ def run(*services: Runnable, **settings: Unpack[InstanceSettings]) -> None:
         asyncio.run(serve(*services, **settings))
 
 
+class _PrintableFormatter(logging.Formatter):
+    """Escapes what a terminal would obey, because keys and errors hold publishers' text."""
+
+    _CONTROLS = re.compile(
+        r"[\0-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]"
+    )
+
+    def format(self, record: logging.LogRecord) -> str:
+        return self._CONTROLS.sub(lambda found: ascii(found[0])[1:-1], super().format(record))
+
+
 @contextmanager
 def _default_logging() -> Iterator[None]:
     if log.hasHandlers():
@@ -237,7 +273,7 @@ def _default_logging() -> Iterator[None]:
     handler, root = logging.StreamHandler(), logging.getLogger()
     handler.addFilter(add_event_fields)
     line = "%(asctime)s %(levelname)s %(name)s%(tidings)s: %(message)s"
-    handler.setFormatter(logging.Formatter(line))
+    handler.setFormatter(_PrintableFormatter(line))
     has_default_level = root.level == logging.WARNING
     root.addHandler(handler)
     if has_default_level:

@@ -3,18 +3,20 @@
 import logging
 import math
 import os
-import random
 import re
 import ssl
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from importlib.metadata import version
 from pathlib import Path
 from time import monotonic
 from typing import Generic, Literal, TypedDict, TypeVar, Unpack
 from urllib.parse import urlsplit
+
+from ._rotation import Rotation
 
 log = logging.getLogger("tidings")
 
@@ -39,7 +41,8 @@ class Settings(TypedDict, total=False):
 
     Attributes:
         server: Node URLs, as a list or a comma-separated string. The default is
-            `TIDINGS_CLIENT__SERVER`, or else `http://127.0.0.1:7270`.
+            `TIDINGS_CLIENT__SERVER`, or else `http://127.0.0.1:7270`. A client that uses a node's
+            own address also learns the other nodes' URLs.
         token: A credential's secret. The default is `TIDINGS_CLIENT__TOKEN`, `TIDINGS_CREDENTIAL`,
             or the content of `TIDINGS_CREDENTIAL_FILE`. An empty one raises `ValueError`.
         ca_file: A PEM file with the CA certificates for HTTPS. The default is
@@ -67,12 +70,14 @@ class Access:
     token: str | None = field(repr=False)
     # `None` stands for the authorities of the system.
     authorities: ssl.SSLContext | None
+    cluster: str | None = None
 
     @cached_property
     def headers(self) -> dict[str, str]:
         """The headers of an upgrade, and of each plain request."""
         secret = {"authorization": f"Bearer {self.token}"} if self.token else {}
-        return {"user-agent": self.user_agent, **secret}
+        cluster = {"tidings-cluster": self.cluster} if self.cluster else {}
+        return {"user-agent": self.user_agent, **secret, **cluster}
 
     @property
     def credential(self) -> str | None:
@@ -87,15 +92,14 @@ class Access:
         return self.authorities or ssl.create_default_context()
 
 
-class Nodes:
-    """The nodes of a cluster. All requests go to `current` until that node fails."""
+class Nodes(Rotation):
+    """The nodes of a cluster, and what it takes to connect to them."""
 
     def __init__(self, **settings: Unpack[Settings]) -> None:
         if unknown := settings.keys() - Settings.__optional_keys__:
             raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
         server = settings.get("server", os.getenv("TIDINGS_CLIENT__SERVER") or _SERVER_DEFAULT)
-        self.urls = _parse_urls(server)
-        self.current = random.choice(self.urls)
+        super().__init__(_parse_urls(server))
         self.program = settings.get("program") or program_name()
         product = re.sub(r"[^A-Za-z0-9._-]", "-", self.program)[:64]
         token = _token_of(settings)
@@ -107,7 +111,10 @@ class Nodes:
         if transport not in ("auto", "http"):
             raise ValueError(f"the transport is {transport!r}, but it must be 'auto' or 'http'")
         # The time until which a URL gets plain HTTP instead of a socket.
-        self.http_until = dict.fromkeys(self.urls, math.inf if transport == "http" else -math.inf)
+        self.http_until: dict[str, float] = defaultdict(
+            lambda: math.inf if transport == "http" else -math.inf
+        )
+        self._announced_access = self._access, self._access
 
     def access(self, max_age: float = _REREAD_AFTER) -> Access:
         """The same object until a file changes. The files were read at most `max_age` ago."""
@@ -118,10 +125,15 @@ class Nodes:
             self._access = access = Access(access.user_agent, token, authorities)
         return access
 
-    def leave(self, url: str) -> None:
-        """Moves on to the next node, unless another request has done that already."""
-        if self.current == url:
-            self.current = self.urls[(self.urls.index(url) + 1) % len(self.urls)]
+    def access_to(self, url: str, access: Access) -> Access:
+        """Names the cluster at an announced URL, so that another cluster there rejects requests."""
+        if not (cluster := self.cluster_at(url)):
+            return access
+        original, named = self._announced_access
+        if original is not access or named.cluster != cluster:
+            named = replace(access, cluster=cluster)
+            self._announced_access = access, named
+        return named
 
 
 class _RotatedFile(Generic[_Value]):
@@ -220,7 +232,10 @@ def _token_file_of_environment() -> _RotatedFile[str] | None:
 
 def _load_token(path: Path) -> str:
     # A `UnicodeDecodeError` would carry the file's content.
-    return _checked_token(path.read_text("utf-8", "replace"), f"the file {path}")
+    text = path.read_text("utf-8", "replace")
+    if "\0" in text:
+        raise ValueError(f"the file {path} is not UTF-8, and may be UTF-16; save it as UTF-8")
+    return _checked_token(text, f"the file {path}")
 
 
 def _checked_token(text: str, source: str) -> str:
@@ -234,4 +249,9 @@ def _checked_token(text: str, source: str) -> str:
 
 
 def _load_authorities(path: Path) -> ssl.SSLContext:
-    return ssl.create_default_context(cafile=path)
+    try:
+        return ssl.create_default_context(cafile=path)
+    except ssl.SSLError as error:
+        raise ValueError(
+            f"the file {path} has no certificate; save it in the PEM format, as UTF-8"
+        ) from error

@@ -12,7 +12,7 @@ use tokio_rustls::rustls::client::danger::{
 };
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use tokio_rustls::rustls::crypto::{self, WebPkiSupportedAlgorithms, aws_lc_rs};
-use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{
@@ -83,7 +83,8 @@ impl Tls {
         let mut config = match (&self.certificate, &self.key) {
             (None, None) => builder.with_no_client_auth(),
             (Some(certificate), Some(key)) => {
-                let key = PrivateKeyDer::from_pem_file(key)
+                let key = read_pem(key)
+                    .and_then(|text| PrivateKeyDer::from_pem_slice(text.as_bytes()))
                     .map_err(|error| format!("cannot read the key in {key}: {error}"))?;
                 builder
                     .with_client_auth_cert(read_certificates(certificate)?, key)
@@ -132,9 +133,13 @@ impl MakeTlsConnect<Socket> for Tls {
     }
 }
 
+fn read_pem(path: &str) -> Result<String, pem::Error> {
+    tidings_config::text_file::read(path).map_err(pem::Error::Io)
+}
+
 fn read_certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect)
+    read_pem(path)
+        .and_then(|text| CertificateDer::pem_slice_iter(text.as_bytes()).collect())
         .map_err(|error| format!("cannot read the certificates in {path}: {error}"))
 }
 

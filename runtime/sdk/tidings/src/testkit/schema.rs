@@ -6,6 +6,7 @@ use std::path::Path;
 
 use serde_json::Value;
 use tidings_api::EventInfo;
+use tidings_config::text_file;
 use tidings_schema::{Compatibility, Schema, can_read, can_read_transitively, can_replace};
 
 use crate::event::{Event, EventType, decode_as};
@@ -152,7 +153,7 @@ fn decode_all<E: Event>(path: &Path, versions: &[&str]) -> Result<(), String> {
 
 /// The text of a file; `None` if it does not exist.
 fn read(path: &Path) -> Result<Option<String>, String> {
-    match fs::read_to_string(path) {
+    match text_file::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some).map_err(|error| format!("{}: {error}", path.display())),
     }

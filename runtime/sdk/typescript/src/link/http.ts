@@ -5,6 +5,7 @@ import { builtin, clearTimeout, setTimeout } from "#platform";
 import { RequestError } from "../errors.js";
 import {
   type Link,
+  type LinkListener,
   PATIENCE_MS,
   type Request,
   STALL_MS,
@@ -16,6 +17,8 @@ import {
 import type { Access } from "../settings.js";
 import { monotonicMs } from "../time.js";
 
+/** In a request, this header asks for the nodes' URLs. In its response, it lists them. */
+const NODE_URLS = "tidings-node-urls";
 const NOT_SENT = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN"];
 
 export class HttpLink implements Link {
@@ -24,7 +27,10 @@ export class HttpLink implements Link {
   readonly #address: object;
   readonly #pathPrefix: string;
 
-  constructor(private readonly url: string) {
+  constructor(
+    private readonly url: string,
+    private readonly listener: LinkListener,
+  ) {
     const { protocol, hostname, port, path } = builtin("node:url").urlToHttpOptions(new URL(url));
     this.#http = builtin(protocol === "https:" ? "node:https" : "node:http");
     this.#agent = new this.#http.Agent({ keepAlive: true });
@@ -40,7 +46,7 @@ export class HttpLink implements Link {
         ca: access.ca,
         method: request.method,
         path: this.#pathPrefix + request.path,
-        headers: { ...access.headers, ...headersOf(request) },
+        headers: { [NODE_URLS]: "?1", ...access.headers, ...headersOf(request) },
         signal: request.signal,
       });
 
@@ -59,6 +65,9 @@ export class HttpLink implements Link {
       // If the answer comes before the whole body is sent, a write can fail when Node.js no longer listens.
       if (!outgoing.reusedSocket) outgoing.once("socket", (socket) => socket.on("error", ignore));
       outgoing.on("error", fail).on("response", (response) => {
+        const { "tidings-cluster": cluster, [NODE_URLS]: urls } = response.headers;
+        if (typeof cluster === "string" && typeof urls === "string")
+          this.listener.onNodes({ cluster, urls: urls.split(" ") });
         readText(response.on("error", fail), (text) => {
           clearTimeout(timer);
           const result = resultOf(this.url, response.statusCode ?? 0, text);

@@ -1,7 +1,6 @@
 // The link of Node.js, Bun and Deno: one socket for new requests, or plain HTTP where the upgrade does not pass.
 
-import type { Link, Request } from "../link.js";
-import type { Notice } from "../protocol.js";
+import type { Link, LinkListener, Request } from "../link.js";
 import type { Access, Settings } from "../settings.js";
 import { monotonicMs } from "../time.js";
 import { HttpLink } from "./http.js";
@@ -14,13 +13,8 @@ const OUTAGE_FALLBACK_MS = 1_000;
 /** A head of more than 16 KiB would close the socket. Over HTTP, only its own request fails. */
 const PATH_CHARS_MAX = 15_000;
 
-export function openLink(
-  url: string,
-  settings: Settings,
-  warn: (text: string) => void,
-  onNotice: (notice: Notice) => void,
-): Link {
-  return settings.transport === "http" ? new HttpLink(url) : new SocketLink(url, warn, onNotice);
+export function openLink(url: string, settings: Settings, listener: LinkListener): Link {
+  return new (settings.transport === "http" ? HttpLink : SocketLink)(url, listener);
 }
 
 class SocketLink implements Link, SocketOwner {
@@ -35,15 +29,15 @@ class SocketLink implements Link, SocketOwner {
 
   constructor(
     readonly url: string,
-    private readonly warn: (text: string) => void,
-    readonly onNotice: (notice: Notice) => void,
+    readonly listener: LinkListener,
   ) {
-    this.#http = new HttpLink(url);
+    this.#http = new HttpLink(url, listener);
   }
 
   exchange(request: Request, access: Access, timeoutMs: number): Promise<unknown> {
     const now = monotonicMs();
-    if (now < this.#httpUntil || request.path.length > PATH_CHARS_MAX)
+    const fitsSocket = request.path.startsWith("/v1/") && request.path.length <= PATH_CHARS_MAX;
+    if (now < this.#httpUntil || !fitsSocket)
       return this.exchangeOverHttp(request, access, timeoutMs);
     if (!this.#current?.takes(access, now)) {
       this.#current?.retire();
@@ -67,7 +61,7 @@ class SocketLink implements Link, SocketOwner {
     this.#hasHttpWorked = false;
     this.#httpUntil = monotonicMs() + (mayBeOutage ? OUTAGE_FALLBACK_MS : FALLBACK_MS);
     if (mayBeOutage) return;
-    this.warn(
+    this.listener.warn(
       `${this.url} does not pass WebSockets, so each request takes plain HTTP and more CPU time; let the proxy pass the headers Upgrade and Connection for /v1/socket, or set TIDINGS_CLIENT__TRANSPORT=http`,
     );
   }

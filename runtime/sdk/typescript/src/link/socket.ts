@@ -9,6 +9,7 @@ import type { WebSocket } from "ws";
 import { builtin } from "#platform";
 import { RequestError } from "../errors.js";
 import {
+  type LinkListener,
   PATIENCE_MS,
   type Request,
   STALL_MS,
@@ -17,7 +18,7 @@ import {
   noAnswer,
   resultOf,
 } from "../link.js";
-import type { FrameHead, Grant, Notice } from "../protocol.js";
+import type { FrameHead, Grant, NodesNotice, Notice } from "../protocol.js";
 import type { Access } from "../settings.js";
 import { Alarm, monotonicMs } from "../time.js";
 import { readText } from "./http.js";
@@ -33,7 +34,7 @@ export interface SocketOwner {
   readonly url: string;
   readonly sockets: Set<Socket>;
   drainedAt: number;
-  onNotice(notice: Notice): void;
+  readonly listener: LinkListener;
   onUpgraded(): void;
   onNotUpgraded(status: number): void;
   exchangeOverHttp(request: Request, access: Access, timeoutMs: number): Promise<unknown>;
@@ -211,7 +212,10 @@ export class Socket {
       this.retire();
     } else if (notice === "cancel") {
       const cancelled = parseJson<Notice>(body);
-      if (cancelled) this.owner.onNotice(cancelled);
+      if (cancelled) this.owner.listener.onNotice(cancelled);
+    } else if (notice === "nodes") {
+      const nodes = parseJson<NodesNotice>(body);
+      if (nodes) this.owner.listener.onNodes(nodes);
     }
   }
 

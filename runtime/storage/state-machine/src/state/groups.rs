@@ -26,6 +26,7 @@ use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName, serv
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::schema::SchemaOwner;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
+use tidings_types::version::ClusterVersion;
 
 use crate::state::groups::quota::Quota;
 use crate::state::groups::table::{Group, group_mut};
@@ -316,6 +317,9 @@ pub(crate) fn remove_group(
     let found = group_mut(&mut state.groups, group)?;
     if !found.members.is_empty() {
         return Err(Refused::GroupInUse { group });
+    }
+    if state.version >= ClusterVersion::SECOND {
+        state.added.removed_epoch = state.added.removed_epoch.max(Some(found.epoch));
     }
     found.subscriptions.keys().for_each(|&topic| state.readers.remove(topic, group));
     let owner = SchemaOwner::of_group(&found.name);

@@ -1,12 +1,12 @@
 //! Opens the location of backups: a directory or an `s3://` URL, with or without encryption.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tidings_backup::{BackupDirectory, Storage, check_unencrypted};
 use tidings_command::error::CliError;
 use tidings_command::output::shell_quote;
+use tidings_config::text_file;
 use tidings_log::{OpenError, RealDisk};
 
 use crate::command::backup_text::failure;
@@ -48,7 +48,7 @@ impl KeyFlag {
                 help: "save the key in a file",
             });
         }
-        let key = fs::read_to_string(path)
+        let key = text_file::read(path)
             .map_err(|error| CliError::File { path: path.clone(), reason: error.to_string() })?;
         open_encrypted(location, access, &key)
     }

@@ -7,7 +7,7 @@ use tidings::api::{
 use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_command::output::{count_noun, shell_quote};
+use tidings_command::output::{count_noun, shell_option, show_event_command};
 use tidings_types::name::TopicName;
 
 const OUTBOX_BEHIND: &str = "\nan outbox is behind, and its rows were not cancelled; repeat this once `tidings bridge ls` shows that it has caught up";
@@ -44,15 +44,15 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     };
     let (request, shown) = match key {
         Some(key) => {
-            let shown = format!("--key {}", shell_quote(&key));
+            let shown = format!("tidings event show {}", shell_option("--key", &key));
             (CancellationRequest { topic, key: Some(key), ..CancellationRequest::default() }, shown)
         }
-        None => (request_for(&server, &id, topic).await?, shell_quote(&id)),
+        None => (request_for(&server, &id, topic).await?, show_event_command(&id)),
     };
     let request = CancellationRequest { force: force.then_some(true), ..request };
     let done = server.call(CancelEvents::request(&service, &request)).await?;
     output.one(&done, |done| describe(&service, done, request.key.is_some()))?;
-    output.next(&[&format!("tidings event show {shown}")]);
+    output.next(&[&shown]);
     Ok(())
 }
 

@@ -1,7 +1,6 @@
 //! `tidings node certs`: makes and shows the certificates by which the nodes of a cluster know each other.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -10,6 +9,7 @@ use serde::Serialize;
 use tidings::api::time_text;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
+use tidings_config::text_file;
 use tidings_launcher::certificates::{create_authority, issue};
 use tidings_launcher::cluster::{Cluster, DEFAULT_DIR};
 use tidings_link::cluster::certs::{
@@ -238,10 +238,10 @@ struct Fields {
 /// Reads the certificates in a PEM file. Fails unless there is at least one.
 fn read_all(path: &Path) -> Result<Vec<Fields>, CertsError> {
     let invalid = |problem: String| CertsError::Invalid { path: path.to_owned(), problem };
-    let bytes =
-        fs::read(path).map_err(|problem| CertsError::Read { path: path.to_owned(), problem })?;
+    let text = text_file::read(path)
+        .map_err(|problem| CertsError::Read { path: path.to_owned(), problem })?;
     let mut found = Vec::new();
-    for pem in Pem::iter_from_buffer(&bytes) {
+    for pem in Pem::iter_from_buffer(text.as_bytes()) {
         let pem = pem.map_err(|error| invalid(error.to_string()))?;
         let certificate = pem.parse_x509().map_err(|error| invalid(error.to_string()))?;
         let names = certificate.subject_alternative_name().ok().flatten();

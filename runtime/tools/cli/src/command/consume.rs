@@ -127,11 +127,10 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
 /// This process, as operators see it among the instances.
 fn identity() -> ClientRequest {
     let pid = std::process::id();
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
     ClientRequest {
         id: format!("{:016x}", RandomState::new().hash_one(pid)),
         program: "tidings consume".to_owned(),
-        host: host.unwrap_or_default().trim().to_owned(),
+        host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
         pid,
         ..ClientRequest::default()
     }

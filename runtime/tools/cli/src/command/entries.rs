@@ -2,7 +2,7 @@
 
 use serde_json::value::RawValue;
 use tidings::api::routes::ReadEntries;
-use tidings::api::{EntriesRequest, EntryInfo, printable, shell_quote};
+use tidings::api::{EntriesRequest, EntryInfo, shell_option};
 use tidings_client::NodeClient;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count};
@@ -65,9 +65,9 @@ pub(super) async fn run(client: &NodeClient, output: &Output, args: Args) -> Res
     output.list(&entries, &HEADER, cells)?;
     if let Some((last, next)) = entries.last().zip(next) {
         let (flag, name) = if reverse { ("--to", &last.name) } else { ("--from", &next.name) };
-        let name = shell_quote(&printable(name));
+        let option = shell_option(flag, name);
         output.hint(&format!(
-            "the map has {} entries: raise --limit, or continue with {flag} {name}",
+            "the map has {} entries: raise --limit, or continue with {option}",
             count(n_all)
         ));
     } else if entries.is_empty() {

@@ -14,6 +14,7 @@ use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
 use tidings_command::progress;
+use tidings_config::text_file;
 use tidings_types::erasure::{ERASURE_KEYS_MAX, UNKNOWN_KEY_PREFIX};
 use tokio::time::sleep;
 
@@ -173,13 +174,15 @@ fn warn_of_unknown_keys(output: &Output, reports: &UnknownKeyInfo) {
 /// Reads one key from each line, and rejects a line that may not be the key that its author sees. The erasure of
 /// another key would succeed and remove nothing.
 fn keys_in(bytes: &[u8]) -> Result<Vec<String>, String> {
+    let unmarked = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+    if serde_json::from_slice::<Vec<serde_json::Value>>(unmarked).is_ok() {
+        return Err("it is a JSON array, but each line must be one key; `jq -r '.[]'` converts it"
+            .to_owned());
+    }
     let mut keys = Vec::new();
+    // UTF-16 is not decoded: a list in UTF-8 that was appended to it would become other keys.
     for (number, line) in (1_u64..).zip(bytes.split(|&byte| byte == b'\n')) {
-        let Some(line) = str::from_utf8(line).ok().filter(|line| !line.contains('\0')) else {
-            return Err(format!(
-                "line {number} is not UTF-8, and may be UTF-16 or a Windows code page; save the file as UTF-8"
-            ));
-        };
+        let line = text_file::check_line(line, number).map_err(|error| error.to_string())?;
         // A byte order mark begins another file, even if `cat` has joined it to a last line without an end.
         for key in line.split(['\r', '\u{feff}']).filter(|key| !key.is_empty()) {
             if let Some(flaw) = flaw_of(key) {
@@ -384,7 +387,8 @@ mod tests {
 
     #[test]
     fn a_line_that_would_erase_another_key_is_rejected_with_its_cause() {
-        let cases: [(&[u8], &str); 8] = [
+        let cases: [(&[u8], &str); 9] = [
+            (b"[\"a\", 7]\r\n", "it is a JSON array"),
             (b"a\nb \n", "line 2 starts or ends with whitespace"),
             (b"\xff\xfea\0\n\0", "line 1 is not UTF-8"),
             (b"a\0\n\0b\0", "line 1 is not UTF-8"),

@@ -14,7 +14,7 @@ use tidings_client::ClientError;
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_command::output::{Output, shell_quote};
+use tidings_command::output::{Output, show_event_command};
 use tidings_types::name::TopicName;
 
 use crate::command::answers::FirstAnswers;
@@ -118,7 +118,7 @@ fn suggest(output: &Output, chain: &ChainInfo, shown_id: Option<&str>) {
         .clone()
         .find(|event| event.services.iter().any(|it| it.state != DeliveryState::Settled));
     match open.or_else(|| others.next_back()) {
-        Some(event) => output.next(&[&format!("tidings event show {}", shell_quote(&event.id))]),
+        Some(event) => output.next(&[&show_event_command(&event.id)]),
         None => output.next(&["tidings service ls"]),
     }
 }

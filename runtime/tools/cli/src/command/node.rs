@@ -8,7 +8,8 @@ use serde::Serialize;
 use serde_json::json;
 use tidings::api::routes::{ContinueWithout, DrainNode, ListNodes, RemoveNodes, ShowStatus};
 use tidings::api::{
-    DrainState, Empty, LostNodes, Membership, NodeInfo, NodeRemoval, NodeState, RetryAdvice,
+    DrainState, Empty, LostNodes, Membership, NodeInfo, NodeRemoval, NodeState, ProblemKind,
+    RetryAdvice,
 };
 use tidings_client::ClientError;
 use tidings_client::NodeClient;
@@ -197,6 +198,12 @@ async fn remove(
             }
         }
         cluster.forget(nodes)?;
+    }
+    let problems = server.call(ShowStatus::request()).await.map(|status| status.problems);
+    for problem in problems.unwrap_or_default() {
+        if problem.kind == ProblemKind::NodeUnreached {
+            context.output.warn(&format!("{}. {}", problem.title, problem.detail));
+        }
     }
     let remaining = server.call(ListNodes::request()).await.unwrap_or_default();
     if remaining.iter().filter(|node| node.member == Membership::Voter).count() == 1 {

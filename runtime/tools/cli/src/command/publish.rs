@@ -7,7 +7,7 @@
 mod chunks;
 
 use std::collections::BTreeSet;
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -19,8 +19,9 @@ use tidings::api::{EventBody, EventResult, PublishQuery, PublishedInfo, Text};
 use tidings_client::{ClientError, NDJSON, NodeClient};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_command::output::{count, count_noun, shell_quote};
+use tidings_command::output::{count, count_noun, show_event_command};
 use tidings_command::progress;
+use tidings_config::text_file;
 use tidings_types::offset::EventPosition;
 
 use crate::command::publish::chunks::{Chunk, Chunks, open, unreadable, without_line};
@@ -100,7 +101,7 @@ async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Resu
         (Some(offset), _) => {
             let position = EventPosition::new(*partition, *offset);
             let stored = if *is_duplicate { "duplicate: already stored as" } else { "stored" };
-            let next = format!("tidings event show {}", shell_quote(id));
+            let next = show_event_command(id);
             (format!("{stored} {topic} @{position}  id {id}  in {ms:.1} ms"), next)
         }
         (None, Some(time)) => {
@@ -164,9 +165,7 @@ pub(crate) fn given(data: &str) -> Result<String, CliError> {
     if data != "-" {
         return Ok(data.to_owned());
     }
-    let mut text = String::new();
-    io::stdin().lock().read_to_string(&mut text).map_err(|error| unreadable("-", &error))?;
-    Ok(text)
+    text_file::read_from(io::stdin()).map_err(|error| unreadable("-", &error))
 }
 
 async fn publish_file(

@@ -4,7 +4,7 @@ use tidings::api::{EventRef, PublishedInfo, RequestOutcome};
 use tidings_client::StoredRequest;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_command::output::shell_quote;
+use tidings_command::output::{shell_option, show_event_command};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -34,8 +34,8 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
                  caller to {group} with this ID"
             ),
             help: format!(
-                "`tidings event show {}` shows whether the event is stored, and how it was handled",
-                shell_quote(id)
+                "`{}` shows whether the event is stored, and how it was handled",
+                show_event_command(id)
             ),
         });
     }
@@ -51,15 +51,15 @@ pub(super) fn show(
     if let Some(reply) = &published.reply {
         return context.output.one(published, |_| reply.get().to_owned());
     }
-    let id = shell_quote(published.id.as_deref().unwrap_or_default());
+    let id = published.id.as_deref().unwrap_or_default();
     let error = published.error.as_deref().unwrap_or_default();
-    let inspect = format!("`tidings event show {id}` shows how it was handled");
+    let inspect = format!("`{}` shows how it was handled", show_event_command(id));
     let (exit, why, help) = match published.outcome {
         Some(RequestOutcome::Pending) => {
             let event =
                 EventRef::new(&published.topic, 0, published.result.offset.unwrap_or_default());
-            let help =
-                format!("`tidings event reply {event} --id {id} --from {group}` waits again");
+            let id = shell_option("--id", id);
+            let help = format!("`tidings event reply {event} {id} --from {group}` waits again");
             match error {
                 "" => (4, format!("{group} has not answered yet"), help),
                 _ => (4, format!("waiting for its reply failed: {error}"), help),

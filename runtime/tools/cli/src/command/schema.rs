@@ -9,8 +9,8 @@ use tidings::api::routes::{
     DescribeEvents, ListSchemas, RegisterSchema, RemoveSchemas, ShowSchemas,
 };
 use tidings::api::{
-    JsonSchema, RegisterQuery, RemoveSchemasQuery, SchemaInfo, TopicTypeInfo, TopicTypesInfo,
-    shell_quote,
+    CommandLine, JsonSchema, RegisterQuery, RemoveSchemasQuery, SchemaInfo, TopicTypeInfo,
+    TopicTypesInfo,
 };
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
@@ -185,12 +185,12 @@ async fn put(
     let mut schemas =
         topic.types.iter().filter(|it| it.event_type == of.event_type).flat_map(|it| &it.schemas);
     if let Some(earlier) = schemas.find(|schema| schema.is_enforced && !schema.is_newest) {
-        let remove = format!(
-            "tidings schema rm {} {} --keep-newest --owner {}",
-            of.topic,
-            shell_quote(&of.event_type),
-            shell_quote(&earlier.owner)
-        );
+        let remove = CommandLine::new("tidings schema rm")
+            .operand(&of.topic)
+            .operand(&of.event_type)
+            .flag("--keep-newest")
+            .option("--owner", &earlier.owner)
+            .to_string();
         output.hint("earlier versions still accept events, until they are removed");
         output.next(&["tidings schema check", &remove]);
     } else {

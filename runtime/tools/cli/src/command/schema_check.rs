@@ -17,6 +17,7 @@ use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun};
+use tidings_config::text_file;
 use tidings_schema::{Compatibility, Schema, can_read};
 use tidings_types::event::kind_without_version;
 
@@ -341,7 +342,7 @@ fn read_schema(path: &Path) -> Result<SchemaFile, CliError> {
 }
 
 pub(crate) fn read_json(path: &Path) -> Result<Value, CliError> {
-    let text = fs::read_to_string(path).map_err(|error| in_file(path, error))?;
+    let text = text_file::read(path).map_err(|error| in_file(path, error))?;
     serde_json::from_str(&text).map_err(|error| in_file(path, error))
 }
 

@@ -6,13 +6,14 @@ use clap::Subcommand;
 use serde_json::value::RawValue;
 use tidings::api::routes::{ListStates, ListTimers, RemoveState, SetState, ShowState};
 use tidings::api::{
-    AskInfo, EventRef, KeyPageQuery, KeyQuery, KeyStateInfo, MapInfo, NewState, ReadStateQuery,
-    StateEditInfo, TimerInfo, printable, shell_quote,
+    AskInfo, CommandLine, EventRef, KeyPageQuery, KeyQuery, KeyStateInfo, MapInfo, NewState,
+    ReadStateQuery, StateEditInfo, TimerInfo, printable, shell_option, show_event_command,
 };
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
+use tidings_config::text_file;
 use tidings_types::workflow::is_reserved;
 
 use crate::command::event_text::{excerpt, on_one_line};
@@ -40,7 +41,6 @@ pub(crate) enum Command {
         #[command(flatten)]
         key: Key,
         /// The new state, or - to read it from standard input
-        #[arg(allow_negative_numbers = true)]
         json: String,
         /// Version of the state's type [default: the stored version, or else 1]
         #[arg(long, value_name = "N")]
@@ -140,13 +140,13 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
 
 /// Suggests a key's workflow runs, the entries of its first map, and the chain of its oldest ask.
 fn suggest(output: &Output, group: &str, info: &KeyStateInfo) {
-    let word = |text: &str| shell_quote(&printable(text));
     let entries = own_maps(info).next().map(|map| {
-        format!("tidings state entries {group} {} {}", word(&info.key), word(&map.name))
+        let command = CommandLine::new("tidings state entries").operand(group);
+        command.operand(&info.key).operand(&map.name).to_string()
     });
-    let chain = info.asks.first().map(|ask| format!("tidings event show {}", word(&ask.caused_by)));
-    let runs =
-        has_runs(info).then(|| format!("tidings workflow ls {group} --key {}", word(&info.key)));
+    let chain = info.asks.first().map(|ask| show_event_command(&ask.caused_by));
+    let runs = has_runs(info)
+        .then(|| format!("tidings workflow ls {group} {}", shell_option("--key", &info.key)));
     let commands: Vec<_> = runs.iter().chain(&entries).chain(&chain).map(String::as_str).collect();
     if !commands.is_empty() {
         output.next(&commands);
@@ -154,7 +154,7 @@ fn suggest(output: &Output, group: &str, info: &KeyStateInfo) {
 }
 
 pub(super) fn get_command(group: &str, key: &str) -> String {
-    format!("tidings state get {group} {}", shell_quote(&printable(key)))
+    CommandLine::new("tidings state get").operand(group).operand(key).to_string()
 }
 
 fn read_state(argument: String) -> Result<Box<RawValue>, CliError> {
@@ -163,7 +163,7 @@ fn read_state(argument: String) -> Result<Box<RawValue>, CliError> {
         reason: error.to_string(),
     };
     let json =
-        if argument == "-" { io::read_to_string(io::stdin()).map_err(failed)? } else { argument };
+        if argument == "-" { text_file::read_from(io::stdin()).map_err(failed)? } else { argument };
     RawValue::from_string(json).map_err(|error| CliError::Usage {
         what: format!("the state is not JSON: {error}"),
         help: r#"quote it for the shell, as in '{"cents":950}'; nothing was changed"#,

@@ -22,8 +22,6 @@ const PROBLEMS_SHOWN: usize = 3;
 /// Interval at which `--until-healthy` asks again.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The escape sequence that clears a terminal.
-const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
@@ -87,9 +85,10 @@ async fn watch(context: &Context, with_details: bool) -> Result<(), CliError> {
     let server = context.client()?;
     loop {
         match server.call(ShowStatus::request()).await {
-            Ok(status) => context
-                .output
-                .one(&status, |it| CLEAR_SCREEN.to_owned() + &show(it, with_details))?,
+            Ok(status) => {
+                context.output.clear_screen()?;
+                context.output.one(&status, |status| show(status, with_details))?;
+            }
             Err(error) => context.output.hint(&error.to_string()),
         }
         tokio::time::sleep(WATCH_INTERVAL).await;
@@ -104,7 +103,10 @@ async fn of_all_cells(context: &Context, is_watching: bool) -> Result<(), CliErr
     }
     loop {
         match server.call(ListCells::request()).await {
-            Ok(list) => output.one(&list, |it| CLEAR_SCREEN.to_owned() + &show_cells(it))?,
+            Ok(list) => {
+                output.clear_screen()?;
+                output.one(&list, show_cells)?;
+            }
             Err(error) => output.hint(&error.to_string()),
         }
         tokio::time::sleep(WATCH_INTERVAL).await;

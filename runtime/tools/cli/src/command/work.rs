@@ -6,7 +6,7 @@ use tidings::api::routes::ListWork;
 use tidings::api::{EventRef, WorkCounts, WorkInfo, WorkList, WorkPart, WorkQuery, WorkState};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_command::output::{count, count_noun, shell_quote, table};
+use tidings_command::output::{count, count_noun, show_event_command, table};
 
 use crate::command::event_text::{activity, duration, excerpt};
 
@@ -50,7 +50,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let list = context.client()?.call(ListWork::request(&args.group, &query)).await?;
     context.output.one(&list, show)?;
     let next = match list.items.first() {
-        Some(item) => format!("tidings event show {}", shell_quote(&item.id)),
+        Some(item) => show_event_command(&item.id),
         None => format!("tidings service show {}", args.group),
     };
     context.output.next(&[&next]);

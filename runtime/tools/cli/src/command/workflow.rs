@@ -235,7 +235,7 @@ async fn show(context: &Context, run: &Run) -> Result<(), CliError> {
             run.command("resume", &detail.run.id)
         }
         RunStatus::Failed if detail.run.event.is_none() => {
-            format!("{} --from-start --dry-run", run.command("restart", &detail.run.id))
+            run.command("restart --from-start --dry-run", &detail.run.id)
         }
         _ => run.command("result", &detail.run.id),
     };

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use tidings::api::{
-    OperationInfo, OperationKind, RestartedRunInfo, RunCounts, RunDetail, RunInfo, RunStatus,
-    RunWaitInfo, SignalTypeInfo, printable, shell_quote, time_text,
+    CommandLine, OperationInfo, OperationKind, RestartedRunInfo, RunCounts, RunDetail, RunInfo,
+    RunStatus, RunWaitInfo, SignalTypeInfo, printable, time_text,
 };
 use tidings_command::output::{count, count_noun, table};
 
@@ -17,8 +17,8 @@ const RESTART_HEADER: [&str; 4] = ["KIND", "NAME", "STATE", "IN THE NEW RUN"];
 const SIGNAL_HEADER: [&str; 3] = ["BUFFERED-SIGNAL", "ARRIVED", "DATA"];
 
 pub(super) fn run_command(verb: &str, service: &str, key: &str, id: &str) -> String {
-    let [key, id] = [key, id].map(|word| shell_quote(&printable(word)));
-    format!("tidings workflow {verb} {service} {key} --id {id}")
+    let command = CommandLine::new(format!("tidings workflow {verb}"));
+    command.operand(service).operand(key).option("--id", id).to_string()
 }
 
 pub(super) fn counts(runs: RunCounts) -> String {

@@ -21,13 +21,13 @@
 //! key.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use tidings_checker::program::Allowance;
 use tidings_command::error::CliError;
+use tidings_config::text_file;
 
 use crate::harness::workload::Stream;
 
@@ -46,7 +46,7 @@ pub(super) struct PublishFile {
 
 pub(super) fn read(path: &Path) -> Result<PublishFile, CliError> {
     let failed = |reason: String| CliError::File { path: path.to_owned(), reason };
-    let text = fs::read_to_string(path).map_err(|error| failed(error.to_string()))?;
+    let text = text_file::read(path).map_err(|error| failed(error.to_string()))?;
     let mut file: PublishFile = toml::from_str(&text).map_err(|error| failed(error.to_string()))?;
     if file.load.is_none() && file.publish.iter().all(|stream| stream.rate == 0) {
         return Err(failed("it needs a `load`, or a [[publish]] with a rate".to_owned()));
@@ -62,6 +62,8 @@ pub(super) fn read(path: &Path) -> Result<PublishFile, CliError> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

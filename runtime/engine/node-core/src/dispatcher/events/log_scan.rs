@@ -86,9 +86,9 @@ impl LogScan {
         }
     }
 
-    /// Takes new events of a topic. Unless the group `is_served`, they are read again later.
-    pub(crate) fn accept(&mut self, accepted: &Accepted, is_served: bool) {
-        let has_capacity = is_served && self.fetched_bytes < FETCHED_BYTES_MAX;
+    /// Takes new events of a topic. Unless it `may_keep` them, they are read again later.
+    pub(crate) fn accept(&mut self, accepted: &Accepted, may_keep: bool) {
+        let has_capacity = may_keep && self.fetched_bytes < FETCHED_BYTES_MAX;
         let topic = accepted.offset_range.topic;
         self.change(topic, |subscription| subscription.accept(accepted, has_capacity));
         self.update_behind(topic);
@@ -156,6 +156,10 @@ impl LogScan {
     /// The size of the sections that are fetched and not scanned to their end.
     pub(crate) const fn fetched_bytes(&self) -> usize {
         self.fetched_bytes
+    }
+
+    pub(crate) const fn is_reading(&self) -> bool {
+        self.n_reads_in_flight > 0
     }
 
     pub(crate) fn has_unread(&self) -> bool {

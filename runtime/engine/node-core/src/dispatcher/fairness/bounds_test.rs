@@ -54,6 +54,31 @@ fn memory_that_another_group_frees_is_used() {
     world.finish();
 }
 
+/// One large event for each of thousands of groups would exceed any budget.
+#[test]
+fn groups_take_turns_with_large_events_once_the_pool_is_used_up() {
+    let mut world = World::new(7, 2);
+    world.fail_percent = 0;
+    world.has_plain_acks = true;
+    world.use_small_overdraft();
+    world.lead();
+    world.publish_keyed(world.topics[0], &["a", "b", "c", "d"]);
+    let mut turns = Vec::new();
+    for _ in 0..8 {
+        while !world.reads.is_empty() {
+            world.reply_to_read(false);
+        }
+        let is_busy = |&group: &_| world.dispatcher.observe(group).unwrap().n_in_flight > 0;
+        let busy: Vec<_> = world.groups.iter().copied().filter(is_busy).collect();
+        let [group] = busy[..] else { panic!("{busy:?} after {turns:?}") };
+        turns.push(group);
+        (0..2).for_each(|worker| world.work_and_report(group, WorkerId::new(worker)));
+        world.apply_proposals(usize::MAX);
+    }
+    assert!(turns.windows(2).all(|pair| pair[0] != pair[1]), "{turns:?}");
+    world.finish();
+}
+
 /// When no dead letter can be added, only the failing keys may wait, and nothing may be lost. They
 /// must continue once there is quota. 40 % of the events become dead letters. At the end they are
 /// redriven.

@@ -479,7 +479,7 @@ fn fill(scheduler: &mut Scheduler, members: &[Declaration], kinds: &[&str]) {
 }
 
 fn fill_within(budget: Budget, scheduler: &mut Scheduler, members: &[Declaration], kinds: &[&str]) {
-    scheduler.start_turn(0, 0, budget);
+    scheduler.start_turn(0, 0, budget, usize::MAX);
     scheduler.declare(&EventFilters::default(), &Vec::from_iter((0..).zip(members)));
     for (offset, &kind) in (0..).zip(kinds) {
         let key = format!("{offset}");

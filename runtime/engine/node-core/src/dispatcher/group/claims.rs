@@ -59,14 +59,14 @@ impl GroupDispatcher {
 
     fn is_outdated(&self, claim: &Claim) -> bool {
         let Some(id) = self.scheduler.find(claim.event) else {
-            return claim.kind == ClaimKind::Take && !self.scan.is_ahead(claim.event);
+            return claim.kind != ClaimKind::Keep && !self.scan.is_ahead(claim.event);
         };
         if self.scheduler.key_hash(id) != claim.key_hash || self.scheduler.may_be_taken(id, claim) {
             return true;
         }
         match claim.kind {
             ClaimKind::Take => !self.scheduler.may_be_running(id, claim.attempt),
-            ClaimKind::Keep => self.runs_elsewhere(id, claim),
+            ClaimKind::Keep | ClaimKind::Hold { .. } => self.runs_elsewhere(id, claim),
         }
     }
 

@@ -76,7 +76,7 @@ impl Scheduler {
             }
             Queue::Tenant(_) => WaitReason::TenantLimit,
             _ if self.is_at_limit() => WaitReason::ServiceLimit,
-            _ if self.is_out_of_memory() => WaitReason::Read,
+            _ if self.is_out_of_memory() || self.awaits_overdraft() => WaitReason::Read,
             _ if self.filling.is_waiting => WaitReason::FullBatch,
             // While other events are ready, a deferred event would not start sooner with its payload.
             Queue::Load(kind) if self.table.queues().first_ready(kind).is_none() => {

@@ -90,7 +90,7 @@ impl Scheduler {
 
     /// Whether ready events wait for memory. Another group may free some at any time.
     pub(crate) fn waits_for_memory(&self) -> bool {
-        self.is_out_of_memory() && self.is_any_ready()
+        self.is_out_of_memory() && (self.is_any_ready() || self.awaits_overdraft())
     }
 
     fn is_any_ready(&self) -> bool {

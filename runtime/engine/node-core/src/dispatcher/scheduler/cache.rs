@@ -15,7 +15,9 @@
 //! key. So the scan reads as far as the budget allows if handlers have priorities. Otherwise it reads up to each timer or
 //! tick, if [that is worth its cost](Scheduler::weigh_due_scan).
 
+use std::mem;
 use tidings_log::Block;
+
 use tidings_types::layout::records::Event;
 use tidings_types::limits::{READ_AHEAD_EVENTS, READ_CHUNK_BYTES, READ_PAST_AFTER};
 use tidings_types::offset::TopicOffset;
@@ -71,15 +73,61 @@ pub(super) struct Cache {
     slow_at_ms: Option<u64>,
     /// Whether the scan may read past the cache for the sake of timers and ticks.
     may_scan_for_due: bool,
+    /// The size of an event that can start, but needs more than the group's share. Nothing is read while it waits.
+    awaited_bytes: Option<usize>,
+    /// Whether one such event may use the [overdraft](crate::dispatcher::fairness::overdraft).
+    has_permit: bool,
 }
 
 impl Scheduler {
+    /// Forgets a large event's wait if the group's share now suffices for it.
+    pub(super) fn review_overdraft(&mut self) {
+        if !self.awaits_overdraft() {
+            self.cache.awaited_bytes = None;
+        }
+    }
+
     pub(crate) const fn set_workers(&mut self, n_workers: usize) {
         self.cache.n_workers = n_workers;
     }
 
     pub(super) const fn n_workers(&self) -> usize {
         self.cache.n_workers
+    }
+
+    /// Whether a large event waits for memory.
+    pub(crate) fn awaits_overdraft(&self) -> bool {
+        self.cache.awaited_bytes.is_some_and(|n_bytes| n_bytes > self.turn.budget.payload_bytes)
+    }
+
+    /// Whether that event could be delivered if it had a permit.
+    pub(crate) fn wants_permit(&self) -> bool {
+        self.awaits_overdraft() && !self.is_out_of_memory()
+    }
+
+    pub(crate) const fn has_permit(&self) -> bool {
+        self.cache.has_permit
+    }
+
+    pub(crate) const fn grant_permit(&mut self) {
+        self.cache.awaited_bytes = None;
+        self.cache.has_permit = true;
+    }
+
+    /// Gives a permit back, unless a read may bring its event.
+    pub(crate) const fn return_unused_permit(&mut self, is_scan_reading: bool) {
+        self.cache.has_permit &= is_scan_reading || !self.cache.loads.is_empty();
+    }
+
+    /// Whether an event may be cached despite its size. One that `can_start` uses the permit, or waits for one.
+    fn admit_size(&mut self, n_bytes: usize, can_start: bool) -> bool {
+        if n_bytes <= self.turn.budget.payload_bytes.max(self.turn.small_event_bytes_max) {
+            return true;
+        }
+        if can_start && !self.cache.has_permit {
+            self.cache.awaited_bytes = Some(n_bytes);
+        }
+        can_start && mem::take(&mut self.cache.has_permit)
     }
 
     /// Whether the group may read no further event. Events that members have reported before they were read do
@@ -112,7 +160,7 @@ impl Scheduler {
         let n_unblocked = self.events().count(Stage::Waiting).saturating_sub(self.n_blocked());
         let reads_ahead = n_unblocked < self.window.n_read_ahead()
             && self.events().cached().n_bytes < self.turn.budget.cache_bytes() / 2;
-        if self.is_full() {
+        if self.is_full() || self.awaits_overdraft() {
             return false;
         }
         if reads_ahead || (may_deliver && self.priorities.are_used()) {
@@ -172,6 +220,8 @@ impl Scheduler {
         } else {
             self.has_capacity_behind(key, event.encoded_bytes())
         };
+        let has_capacity =
+            has_capacity && self.admit_size(event.encoded_bytes(), is_first && !is_blocked);
         if has_capacity {
             self.table.cache(id, event);
         } else if is_first {
@@ -309,7 +359,7 @@ impl Scheduler {
             || self.is_cache_half_empty()
             || self.is_starved(kind)
             || self.is_class_short(kind, class, CLASS_RESERVE_KEYS / 2);
-        is_wanted.then_some(from)
+        (is_wanted && !self.awaits_overdraft()).then_some(from)
     }
 
     /// Whether a deferred event is being read from this position.
@@ -402,7 +452,7 @@ mod tests {
 
     fn may_scan_at(scheduler: &mut Scheduler, now_ms: u64, n_unread: u64) -> bool {
         let budget = Budget { payload_bytes: 1 << 24, n_events: 1_000_000 };
-        scheduler.start_turn(now_ms, now_ms, budget);
+        scheduler.start_turn(now_ms, now_ms, budget, usize::MAX);
         scheduler.weigh_due_scan(true, n_unread);
         scheduler.cache.may_scan_for_due
     }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::time::Duration;
 
 use tidings_types::claim::{Claim, ClaimKind, ClientKey};
 use tidings_types::effect::GroupSnapshot;
@@ -129,13 +130,17 @@ impl Scheduler {
 
     /// Keeps events for their clients. Repeating a claim does not extend it.
     pub(crate) fn begin_claims(&mut self, claims: &[Claim]) {
-        let until_ms = self.turn.mono_ms + millis(CLAIM_KEPT_FOR);
         let kept = &mut self.claims.events;
         for &claim in claims {
             let earlier = kept.get(&claim.event);
             if earlier.is_none_or(|it| it.claim != claim) {
                 let was_kept =
                     claim.kind == ClaimKind::Keep || earlier.is_some_and(|it| it.was_kept);
+                let kept_for = match claim.kind {
+                    ClaimKind::Take | ClaimKind::Keep => CLAIM_KEPT_FOR,
+                    ClaimKind::Hold { seconds } => Duration::from_secs(seconds.into()),
+                };
+                let until_ms = self.turn.mono_ms + millis(kept_for);
                 kept.insert(claim.event, KeptEvent { claim, was_kept, until_ms });
             }
         }

@@ -48,6 +48,7 @@ pub(crate) fn claim(
                 !has_moved(found, claim)
             }
             ClaimKind::Keep => false,
+            ClaimKind::Hold { .. } => is_open && !found.claims.contains_key(&claim.event),
         }
     });
     for &claim in &claims {
@@ -68,7 +69,7 @@ fn may_take(group: &Group, claim: &Claim) -> bool {
 /// Only the same client replaces a claim, and a late repeat from its older instance does not.
 fn may_replace(earlier: &Claim, claim: &Claim) -> bool {
     earlier.client == claim.client
-        && (earlier.kind == ClaimKind::Keep
+        && (earlier.kind != ClaimKind::Take
             || earlier.instance.incarnation <= claim.instance.incarnation)
 }
 

@@ -10,6 +10,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::limits::FORMER_NAMES_MAX;
 use tidings_types::name::{BRIDGE_PREFIX, GroupName, ScheduleName, TopicName};
 use tidings_types::schema::SchemaOwner;
+use tidings_types::version::ClusterVersion;
 
 use crate::state::StateMachine;
 use crate::state::groups::table::group_mut;
@@ -51,7 +52,13 @@ pub(crate) fn rename_group(
     group_ids.remove(&old);
     group_ids.insert(name.clone(), group);
     Arc::make_mut(&mut state.renamed_ids).insert(old.clone(), group);
+    let first_epoch = state.restore().first_epoch();
     let found = group_mut(&mut state.groups, group).expect("it was just found");
+    if state.version >= ClusterVersion::SECOND {
+        // Either name may have had, or may get, another group. Its fencing tokens must not fall.
+        found.epoch = found.epoch.max(first_epoch);
+        state.added.removed_epoch = state.added.removed_epoch.max(Some(found.epoch));
+    }
     found.name = name;
     found.former_names.add(old);
     for (&node, &(incarnation, _)) in &found.removals {

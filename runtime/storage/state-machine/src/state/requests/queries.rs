@@ -11,9 +11,10 @@ use tidings_types::layout::records::{Event, Records};
 use tidings_types::layout::reply::Reply;
 use tidings_types::limits::{DUPLICATE_WINDOW, REQUEST_OPEN_MAX};
 use tidings_types::name::{GroupName, service_of};
-use tidings_types::offset::TopicOffset;
+use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::seam::millis;
 use tidings_types::ticket::{Ticket, request_identity};
+use tidings_types::version::ClusterVersion;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::state::StateMachine;
@@ -203,14 +204,24 @@ impl RequestQueries<'_> {
         let is_current = has_request(ticket.position)
             || answered.is_some_and(|it| it.has_identity(ticket.identity));
         let is_own = self.state.cell().is_some_and(|cell| cell.number == ticket.cell.max(1));
-        let Some(deadline_ms) = ticket.deadline_ms.filter(|_| is_own && !is_current) else {
+        let Some(ancestry) = &self.state.ancestry else { return ticket };
+        if !is_own || is_current {
             return ticket;
-        };
-        let mut candidates = requests.deadlines.at(deadline_ms).filter(|&it| has_request(it));
-        match (candidates.next(), candidates.next()) {
-            (Some(position), None) if self.state.ancestry.is_some() => {
-                Ticket { position, ..ticket }
+        }
+        let topic = ticket.position.topic;
+        let mut candidates = Vec::new();
+        if let Some(deadline_ms) = ticket.deadline_ms {
+            candidates.extend(requests.deadlines.at(deadline_ms).filter(|&it| has_request(it)));
+        } else if self.state.version >= ClusterVersion::SECOND {
+            // A service that uses plain HTTP passes its tickets on without a deadline.
+            let backup_end = ancestry.ends.get(&topic).copied().unwrap_or(Offset::ZERO);
+            if ticket.position.offset >= backup_end {
+                let first = TopicOffset::new(topic, backup_end);
+                candidates.extend(requests.with_identity(first, ticket.identity));
             }
+        }
+        match candidates[..] {
+            [position] => Ticket { position, ..ticket },
             _ => ticket,
         }
     }

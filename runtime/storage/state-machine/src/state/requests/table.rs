@@ -230,6 +230,18 @@ impl RequestTable {
         })
     }
 
+    /// The open requests of a topic from an offset on that have this identity. It visits all from that offset on.
+    pub(crate) fn with_identity(
+        &self,
+        TopicOffset { topic, offset: from }: TopicOffset,
+        identity: u64,
+    ) -> impl Iterator<Item = TopicOffset> {
+        let requests = self.topics.get(&topic).into_iter();
+        let later = requests.flat_map(move |requests| requests.range(from..Offset::new(u64::MAX)));
+        let matching = later.filter(move |(_, request)| request.identity == identity);
+        matching.map(move |(offset, _)| TopicOffset { topic, offset })
+    }
+
     /// The open requests of these keys and topics.
     pub(crate) fn in_scope(
         &self,

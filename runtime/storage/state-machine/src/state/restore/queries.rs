@@ -33,6 +33,8 @@ impl<'a> RestoreQueries<'a> {
 
     /// The epoch of a new group.
     pub(crate) fn first_epoch(self) -> GroupEpoch {
-        self.state.ancestry.as_ref().map_or(GroupEpoch::FIRST, |it| it.first_epoch)
+        let restored = self.state.ancestry.as_ref().map_or(GroupEpoch::FIRST, |it| it.first_epoch);
+        let removed = self.state.added.removed_epoch;
+        removed.map_or(restored, |epoch| restored.max(GroupEpoch::new(epoch.get().wrapping_add(1))))
     }
 }

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use tidings_command::error::CliError;
+use tidings_config::text_file;
 
 /// Most lines in one request.
 const LINES_MAX: usize = 1_000;
@@ -75,11 +76,19 @@ impl<'a> Chunks<'a> {
             return Ok(None);
         }
         self.n_lines += 1;
-        let mut line = String::from_utf8(line).map_err(|error| {
-            let column = error.utf8_error().valid_up_to() + 1;
-            self.broken(&format!("not UTF-8 at column {column}"))
-        })?;
+        let text = text_file::check_line(&line, self.n_lines);
+        let mut line = text.map_err(|error| unreadable(self.file, &error))?.to_owned();
         let json = line.trim_ascii_end();
+        if json.trim_ascii_start().starts_with('[') {
+            return Err(self.broken(
+                "this is a JSON array, but each line must be one event; `jq -c '.[]'` converts it",
+            ));
+        }
+        if json == "{" {
+            return Err(self.broken(
+                "this event spans several lines, but must be on one; `jq -c .` converts it",
+            ));
+        }
         if !json.is_empty()
             && let Err(error) = serde_json::from_str::<IgnoredAny>(json)
         {
@@ -120,11 +129,11 @@ fn event_of_dead_letter(line: &str) -> Option<&str> {
 /// Opens the file and returns its length, if known.
 pub(super) fn open(file: &Path) -> Result<(Box<dyn BufRead>, Option<u64>), CliError> {
     if file == Path::new("-") {
-        return Ok((Box::new(BufReader::new(io::stdin())), None));
+        return Ok((Box::new(BufReader::new(text_file::decode(io::stdin()))), None));
     }
     let opened = File::open(file).map_err(|error| unreadable(file, &error))?;
     let n_bytes = opened.metadata().ok().map(|metadata| metadata.len());
-    Ok((Box::new(BufReader::new(opened)), n_bytes))
+    Ok((Box::new(BufReader::new(text_file::decode(opened))), n_bytes))
 }
 
 pub(super) fn unreadable(path: impl AsRef<Path>, error: &io::Error) -> CliError {
@@ -190,6 +199,7 @@ mod tests {
         let not_json = told(b"{}\n\n{\"type\"\n");
         assert!(not_json.starts_with("events.jsonl: line 3: not JSON: "), "{not_json}");
         assert!(!not_json.contains("at line"), "{not_json}");
-        assert_eq!(told(b"{}\n\n\"\xff\"\n"), "events.jsonl: line 3: not UTF-8 at column 2");
+        let not_text = told(b"{}\n\n\"\xff\"\n");
+        assert!(not_text.starts_with("events.jsonl: line 3 is not UTF-8"), "{not_text}");
     }
 }
