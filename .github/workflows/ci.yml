@@ -21,12 +21,13 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run
 
-  # The acceptance tests need Linux. Here, real processes run under `tidings verify`.
+  # The README's two commands. Most acceptance tests need Linux, so real processes also run under `tidings verify`.
   macos:
     runs-on: macos-15
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/tools
-      - run: cargo test --locked --no-fail-fast --lib --bins --test sdk --test http
+      - run: cargo run --locked --bin tidings -- demo
+      - run: cargo test --locked --no-fail-fast
       - run: cargo run --locked --bin tidings -- verify cluster --nodes 3
