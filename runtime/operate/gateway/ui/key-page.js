@@ -3,7 +3,7 @@
 import { openPublishLike } from './dialogs.js';
 import { h } from './dom.js';
 import { eventName } from './event-names.js';
-import { count, dateTime, eventLink, position } from './format.js';
+import { count, dateTime, eventLink, position, printable } from './format.js';
 import { payloadLine } from './payload.js';
 import { keyRunsViews } from './runs-view.js';
 import { stateViews } from './state-view.js';
@@ -61,7 +61,7 @@ export function keyPage(key, notice = null) {
     { key: `key ${key}` },
     h(
       'div.title',
-      h('h1', `Key ${key}`),
+      h('h1', `Key ${printable(key)}`),
       h('span.soft', isRunning ? 'Searching…' : `${count(events.length, 'event')}, newest first`),
       h(
         'div.actions',
