@@ -9,11 +9,11 @@ use std::process::Command;
 use std::thread::sleep;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio_postgres::{Client, Error, NoTls, SimpleQueryMessage};
 
 use crate::harness::{
-    Folder, Process, RUNTIME, Run, free_port, in_repository, millis, secs, signal, tool,
+    Folder, Process, RUNTIME, Run, free_port, in_repository, millis, secs, signal, tool, wait_until,
 };
 
 const SCHEMA: &str = include_str!("../../runtime/sdk/tidings/src/postgres/schema.sql");
@@ -70,6 +70,23 @@ impl Postgres {
         postgres
     }
 
+    /// A running standby, which has each commit before this server confirms it.
+    pub(crate) fn standby(&self) -> Self {
+        let (folder, port) = (Folder::public(), free_port());
+        let server = Some(Server::start("standby", &folder, port, &[self.port.to_string()]));
+        let session = self.session();
+        session.run("alter system set synchronous_standby_names = '*'");
+        session.run("select pg_reload_conf()");
+        let synchronous = "select from pg_stat_replication where sync_state = 'sync'";
+        wait_until(secs(120), || !session.run(synchronous).is_empty());
+        Self { server, settings: Vec::new(), port, folder }
+    }
+
+    /// Suspends all processes of the server. The system still accepts connections for it.
+    pub(crate) fn hang(&self) {
+        self.server.as_ref().unwrap().signal_all(Signal::STOP);
+    }
+
     /// Starts the server on its port and its data, and waits until it accepts sessions.
     pub(crate) fn start(&mut self) {
         assert!(self.server.is_none(), "the server already runs");
@@ -104,6 +121,12 @@ impl Postgres {
 
     pub(crate) fn url(&self) -> String {
         self.url_of(POSTGRES, POSTGRES)
+    }
+
+    /// A URL that lists this server, and then another.
+    pub(crate) fn url_before(&self, other: &Self) -> String {
+        let hosts = format!("127.0.0.1:{},127.0.0.1:{}", self.port, other.port);
+        format!("postgres://{POSTGRES}@{hosts}/{POSTGRES}?connect_timeout=3")
     }
 
     /// The URL of a database for a login, which is `role` or `role:password`.
@@ -212,6 +235,16 @@ impl Server {
         server.0.wait_until(secs(120), || Session::try_open(&url).is_ok());
         server
     }
+
+    fn signal_all(&self, sent: Signal) {
+        let pid = self.0.pid();
+        signal(pid, sent);
+        let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"));
+        for child in children.unwrap_or_default().split_whitespace() {
+            // It may have ended meanwhile.
+            let _ = kill_process(Pid::from_raw(child.parse().unwrap()).unwrap(), sent);
+        }
+    }
 }
 
 impl Drop for Server {
@@ -219,6 +252,7 @@ impl Drop for Server {
         // After five seconds, PostgreSQL kills the children that have not ended.
         while self.0.ended().is_none() {
             signal(self.0.pid(), Signal::QUIT);
+            self.signal_all(Signal::CONT);
             sleep(millis(10));
         }
     }

@@ -57,6 +57,26 @@ fn the_inbox_works_through_pgbouncer_in_transaction_mode() {
     }
 }
 
+/// The pool has several connections to the old primary.
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn the_inbox_follows_a_failover_while_the_old_primary_hangs() {
+    let old = Postgres::started();
+    let new = old.standby();
+    let mut it = Ledger::started(old.session(), vec![("DATABASE_URL", old.url_before(&new))]);
+    it.sql.run(PRETEND_RELAY);
+    for name in ["a", "b", "c"] {
+        it.publish("entries", &scripted(name, "select pg_sleep(0.5)", ""));
+    }
+    it.node.wait_until_settled();
+    old.hang();
+    it.sql = new.session();
+    it.sql.run("select pg_promote()");
+    it.handle(&entry("after"));
+    assert_eq!(["a", "b", "c", "after"].map(|name| it.traces(name)), [[1, 1]; 4]);
+    assert_eq!(it.dead_letters(), [] as [Value; 0]);
+}
+
 fn run_failing_handlers(postgres: &Postgres, url: String) {
     let it = Ledger::started(postgres.session(), vec![("DATABASE_URL", url)]);
     it.sql.run(PRETEND_RELAY);

@@ -60,6 +60,26 @@ fn each_broken_database_is_a_problem_with_its_cause_and_holds_up_no_other() {
     assert_eq!(taken.run("select data from tidings.outbox"), ["90"]);
 }
 
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn the_relay_follows_a_failover_while_the_old_primary_hangs() {
+    let old = Postgres::started();
+    let new = old.standby();
+    let [standby_first, primary_first] = [new.url_before(&old), old.url_before(&new)];
+    let mut node = start_node(&table("shop", &standby_first));
+    old.session().run(&insert(1));
+    wait_for_events(&node, "t", 1);
+
+    node.folder.write("tidings.toml", table("shop", &primary_first));
+    node.start(serve(&node));
+    old.session().run(&insert(2));
+    wait_for_events(&node, "t", 2);
+    old.hang();
+    new.session().run("select pg_promote()");
+    new.session().run(&insert(3));
+    assert_eq!(numbers(&wait_for_events(&node, "t", 3)), [1, 2, 3]);
+}
+
 /// In this failure, the relay can connect and count, but it cannot move rows, as on a full disk.
 #[test]
 #[ignore = "needs PostgreSQL"]

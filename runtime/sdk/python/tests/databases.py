@@ -8,7 +8,7 @@ import socket
 import subprocess
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, TypeAlias
@@ -55,7 +55,24 @@ class Server:
     def crash(self) -> None:
         self._session.close()
         self._process.send_signal(signal.SIGQUIT)
+        self._signal_all(signal.SIGCONT)
         self._process.wait()
+
+    def fail_over_to(self, standby: "Server") -> None:
+        """Suspends all processes of this server once the standby has its commits."""
+        [(end,)] = self.run("select pg_current_wal_lsn()::text")
+        while standby.run(f"select pg_last_wal_replay_lsn() >= '{end}'") != [(True,)]:
+            time.sleep(0.05)
+        self._signal_all(signal.SIGSTOP)
+        standby.run("select pg_promote()")
+
+    def _signal_all(self, number: int) -> None:
+        pid = self._process.pid
+        self._process.send_signal(number)
+        with suppress(FileNotFoundError):
+            for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+                with suppress(ProcessLookupError):
+                    os.kill(int(child), number)
 
     def run(self, sql: str) -> list[tuple[Any, ...]]:
         cursor = self._session.execute(sql)

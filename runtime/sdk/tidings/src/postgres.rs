@@ -12,6 +12,7 @@ mod publish;
 pub(crate) mod stored_replies;
 mod tls;
 pub(crate) mod transaction;
+mod url;
 
 pub use connector::Connector;
 pub use error::Error;

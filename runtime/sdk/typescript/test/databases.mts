@@ -3,12 +3,12 @@
 import assert from "node:assert/strict";
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, rmSync } from "node:fs";
+import { mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { type AddressInfo, createServer } from "node:net";
 import pg from "pg";
 import { root, until } from "./support.mts";
 
-export async function serve(program: "postgres" | "pgbouncer", ...args: string[]) {
+export async function serve(program: "postgres" | "standby" | "pgbouncer", ...args: string[]) {
   const free = createServer().listen(0, "127.0.0.1");
   await once(free, "listening");
   const port = String((free.address() as AddressInfo).port);
@@ -34,6 +34,12 @@ export async function serve(program: "postgres" | "pgbouncer", ...args: string[]
   async function crash() {
     if (child.kill("SIGQUIT")) await once(child, "exit");
   }
+  /** Signals all processes of the server. */
+  function signal(name: NodeJS.Signals) {
+    child.kill(name);
+    const children = readFileSync(`/proc/${child.pid}/task/${child.pid}/children`, "utf8");
+    for (const pid of children.split(" ").filter(Boolean)) process.kill(Number(pid), name);
+  }
   async function stop() {
     await pool.end();
     await crash();
@@ -41,5 +47,5 @@ export async function serve(program: "postgres" | "pgbouncer", ...args: string[]
   }
 
   await start();
-  return { url, port, pool, run, start, crash, stop };
+  return { url, port, pool, run, start, crash, signal, stop };
 }

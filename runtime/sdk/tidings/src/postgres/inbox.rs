@@ -62,7 +62,8 @@ impl InboxRow<'_> {
         is_reaction: bool,
         handler_timeout: Duration,
     ) -> Result<Claim, Failure> {
-        let mut awaited = "a working connection from the pool";
+        const CONNECTION: &str = "a working connection from the pool";
+        let mut awaited = CONNECTION;
         let claim = async {
             let transaction = Transaction::begin(database, handler_timeout).await?;
             awaited = "the inbox, whose row an earlier attempt may still lock";
@@ -92,10 +93,13 @@ impl InboxRow<'_> {
             }
         };
         let limit = BEGIN_WAIT_MAX.min(handler_timeout / 2);
-        let claimed = timeout(limit, claim).await;
-        claimed.map_err(|_| {
-            Failure::unavailable(format!("{}: waited {limit:?} for {awaited}", database.name()))
-        })?
+        if let Ok(claimed) = timeout(limit, claim).await {
+            return claimed;
+        }
+        if awaited == CONNECTION {
+            database.close_idle_connections();
+        }
+        Err(Failure::unavailable(format!("{}: waited {limit:?} for {awaited}", database.name())))
     }
 
     /// Commits with the emitted events and the reply if the handler has succeeded, and otherwise rolls back.

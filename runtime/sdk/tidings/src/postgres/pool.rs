@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use deadpool_postgres::{Manager, Pool, Runtime};
+use deadpool_postgres::{Pool, Runtime};
 use parking_lot::Mutex;
 
 use super::connector::Connector;
@@ -46,7 +46,7 @@ impl Postgres {
     /// [`Error::Url`] if the URL, or a file that it names, is not valid.
     pub fn new(url: &str) -> Result<Self, Error> {
         let connector = Connector::new(url)?;
-        let pool = Pool::builder(Manager::new(connector.config.clone(), connector.tls.clone()))
+        let pool = Pool::builder(connector.manager())
             .max_size(SPARE_CONNECTIONS)
             .create_timeout(Some(connector.timeout()))
             .wait_timeout(Some(WAIT_MAX))
@@ -90,6 +90,12 @@ impl Postgres {
             }
         }
         self.clone()
+    }
+
+    /// Closes the connections that nobody uses. If one has hung, the others probably lead to the same server, and each
+    /// would cost a handler its whole wait.
+    pub(super) fn close_idle_connections(&self) {
+        self.pool.retain(|_, _| false);
     }
 
     /// Its name in messages.

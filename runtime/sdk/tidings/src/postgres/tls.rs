@@ -22,13 +22,17 @@ use tokio_rustls::rustls::{
 /// The value of `sslrootcert` that means the authorities of the operating system.
 const SYSTEM: &str = "system";
 
-/// The parameters `sslmode`, `sslrootcert`, `sslcert` and `sslkey`.
+/// The parameters whose names begin with `ssl`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tls {
     pub(super) mode: Option<Mode>,
     pub(super) root_certificates: Option<String>,
     pub(super) certificate: Option<String>,
     pub(super) key: Option<String>,
+    /// `sslsni=0`.
+    pub(super) hides_name: bool,
+    /// `ssl_min_protocol_version=TLSv1.3`.
+    pub(super) needs_1_3: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,12 +50,13 @@ impl FromStr for Mode {
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
             "disable" => Ok(Self::Disable),
-            "prefer" => Ok(Self::Prefer),
+            // Both accept a server with or without TLS.
+            "allow" | "prefer" => Ok(Self::Prefer),
             "require" => Ok(Self::Require),
             "verify-ca" => Ok(Self::VerifyCa),
             "verify-full" => Ok(Self::VerifyFull),
             _ => Err(format!(
-                "sslmode is {text:?}, but must be disable, prefer, require, verify-ca or verify-full"
+                "sslmode is {text:?}, but must be disable, allow, prefer, require, verify-ca or verify-full"
             )),
         }
     }
@@ -75,8 +80,10 @@ impl Tls {
             is_name_checked: self.mode() == Mode::VerifyFull,
             algorithms: provider.signature_verification_algorithms,
         };
+        let versions =
+            if self.needs_1_3 { &[&rustls::version::TLS13] } else { rustls::DEFAULT_VERSIONS };
         let builder = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
+            .with_protocol_versions(versions)
             .expect("the default provider supports the default versions")
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
@@ -92,6 +99,7 @@ impl Tls {
             }
             _ => return Err("sslcert and sslkey must be given together".into()),
         };
+        config.enable_sni = !self.hides_name;
         // `sslnegotiation=direct` needs it.
         config.alpn_protocols = vec![b"postgresql".to_vec()];
         Ok(config)

@@ -29,6 +29,8 @@ log = logging.getLogger("tidings")
 
 # The status of libpq outside a transaction.
 _IDLE = 0
+# Without them, a standby would be accepted, and a host that hangs would hide the next for minutes.
+_FAILOVER_OPTIONS = {"connect_timeout": 5, "target_session_attrs": "read-write"}
 
 
 def alias_of(within: Any) -> str:
@@ -213,6 +215,10 @@ class _Connection:
     def _begin(self) -> None:
         require_postgres(connections[self._alias])
         db = self._db = connections[self._alias]
+        if db.connection is None and "," in str(db.settings_dict["HOST"]):
+            # The settings are shared with other threads, but this connection is not.
+            options = _FAILOVER_OPTIONS | db.settings_dict["OPTIONS"]
+            db.settings_dict = db.settings_dict | {"OPTIONS": options}
         db.set_autocommit(False)
         self._raw = db.connection
         self._socket = Socket(self._raw.fileno())

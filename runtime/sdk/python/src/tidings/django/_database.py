@@ -1,5 +1,7 @@
 """A database of the project, as the inbox and the relay need it."""
 
+import os
+from itertools import cycle
 from urllib.parse import quote, urlencode
 
 from django.db import DEFAULT_DB_ALIAS, connections
@@ -8,8 +10,13 @@ from .._postgres import with_django
 from .._postgres.connection import Connection
 from ..postgres import Postgres
 
-# The relay knows these options of libpq.
-_TLS_OPTIONS = ("sslmode", "sslrootcert", "sslcert", "sslkey")
+# The options that count even if only a variable or a file of libpq sets them.
+_INHERITED_OPTIONS = ("sslmode", "sslrootcert", "sslcert", "sslkey", "sslcrl")
+# The URL has these in another form, or they are not libpq's.
+_OMITTED_OPTIONS = (
+    *("host", "port", "user", "password", "dbname", "passfile", "service"),
+    *("autocommit", "prepare_threshold"),
+)
 
 
 class Database(Postgres):
@@ -54,8 +61,26 @@ def url_of(alias: str) -> str:
     info = db.connection.info
     user = quote(info.user, safe="")
     password = f":{quote(info.password, safe='')}" if info.password else ""
-    host = f"[{info.host}]" if ":" in info.host else quote(info.host, safe="")
-    options = getattr(info, "dsn_parameters", None) or info.get_parameters()
-    query = urlencode({it: options[it] for it in _TLS_OPTIONS if it in options}, quote_via=quote)
-    url = f"postgresql://{user}{password}@{host}:{info.port}/{quote(info.dbname, safe='')}"
-    return f"{url}?{query}" if query else url
+    used = getattr(info, "dsn_parameters", None) or info.get_parameters()
+    configured = db.get_connection_params()
+    options = {name: used[name] for name in _INHERITED_OPTIONS if name in used}
+    options |= {
+        name: configured[name]
+        for name in db.settings_dict["OPTIONS"]
+        if isinstance(configured.get(name), str | int) and name not in _OMITTED_OPTIONS
+    }
+    # psycopg 3 gives libpq one host at a time, so the connection does not know the others.
+    hosts, ports = (
+        str(configured.get(name) or os.getenv(f"PG{name.upper()}") or used.get(name) or "")
+        for name in ("host", "port")
+    )
+    servers = _servers(hosts or info.host, ports or str(info.port))
+    url = f"postgresql://{user}{password}@{servers}/{quote(info.dbname, safe='')}"
+    return f"{url}?{urlencode(options, quote_via=quote)}" if options else url
+
+
+def _servers(hosts: str, ports: str) -> str:
+    """Joins two lists of libpq. A single port is for all hosts."""
+    names = [f"[{host}]" if ":" in host else quote(host, safe="") for host in hosts.split(",")]
+    pairs = zip(names, cycle(ports.split(",")))
+    return ",".join(f"{name}:{port}" if port else name for name, port in pairs)
