@@ -11,6 +11,7 @@ use crate::harness::*;
 
 const INSTALL: &str = ".ci/install-tools --full";
 const LOCATION: &str = "s3://backups/shop";
+const SIGNED: [&str; 4] = ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", "test:secret"];
 const PATIENCE: std::time::Duration = secs(120);
 
 /// A server with one empty bucket, and a key for the backups in it.
@@ -25,6 +26,11 @@ struct Bucket {
 
 impl Bucket {
     fn start() -> Self {
+        Self::with_headers(&[])
+    }
+
+    /// The bucket is created with these headers.
+    fn with_headers(headers: &[&str]) -> Self {
         let folder = Folder::new();
         let credentials = json!([{"accessKey": "test", "secretKey": "secret"}]);
         let identity = json!({"name": "test", "credentials": credentials, "actions": ["Admin"]});
@@ -45,7 +51,8 @@ impl Bucket {
         let files_url = format!("http://127.0.0.1:{filer_port}/buckets/backups");
         eventually(PATIENCE, || {
             let mut create = curl("PUT", &format!("http://127.0.0.1:{s3_port}/backups"));
-            create.args(["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", "test:secret"]).try_text()
+            create.args(headers.iter().flat_map(|header| ["--header", header]));
+            create.args(SIGNED).try_text()
         });
         let key_file = new_key(&folder, "key");
         Self { _server: server, folder, s3_port, files_url, key_file }
@@ -146,6 +153,37 @@ fn backups_are_incremental_and_a_restore_keeps_later_erasures_and_revocations() 
         .args([&bucket.key_file, &manifest])
         .text();
     assert_contains(&text, "cluster_version");
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn a_bucket_with_object_lock_takes_backups_and_errors_name_their_cause() {
+    let bucket = Bucket::with_headers(&["x-amz-bucket-object-lock-enabled: true"]);
+    let rule = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
+        <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
+    let mut retain =
+        curl("PUT", &format!("http://127.0.0.1:{}/backups?object-lock=", bucket.s3_port));
+    retain
+        .args(SIGNED)
+        .args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"])
+        .args(["--header", "content-type: application/xml", "--data", rule])
+        .text();
+    let node = node_with_keys(&["ann"]);
+    bucket.with_key(node.command("backup --keep 1")).text();
+    node.run("publish t 0 --type a.v1 --key bob");
+    bucket.with_key(node.command("backup --keep 1")).text();
+    assert_eq!(bucket.restore().events("t").len(), 2);
+
+    for (variable, value, help) in [
+        ("AWS_SECRET_ACCESS_KEY", "wrong", "check AWS_ACCESS_KEY_ID"),
+        ("AWS_ALLOW_HTTP", "false", "AWS_ALLOW_HTTP=true"),
+    ] {
+        assert_contains(&bucket.with_key(tidings("backup ls")).env(variable, value).error(), help);
+    }
+    let public = tool("age-keygen", INSTALL).arg("-y").arg(&bucket.key_file).text();
+    let mut list = bucket.connect(tidings("backup ls"));
+    list.arg("--key-file").arg(bucket.folder.write("public", public));
+    assert_contains(&list.error(), "only a public key");
 }
 
 #[test]

@@ -35,6 +35,8 @@ use crate::{
 
 #[cfg(feature = "s3")]
 mod bucket_test;
+#[cfg(feature = "s3")]
+mod server_test;
 
 const TOPIC: TopicId = TopicId::new(1);
 const NODE: NodeId = NodeId::new(1);

@@ -7,11 +7,16 @@
 //! A writer replaces its lock every minute. Only the server's clock decides that a lock is stale, and whoever finds a
 //! stale lock removes it, so a writer that was suspended notices its loss before it changes anything else.
 
-use std::io;
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::iter::successors;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{env, io};
 
+use bytes::Bytes;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::client::{HttpError, HttpErrorKind};
 use object_store::path::Path;
 use object_store::{
     ClientConfigKey, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload, RetryConfig,
@@ -21,6 +26,7 @@ use parking_lot::Mutex;
 use tidings_types::seam::Clock;
 use tokio::runtime::Runtime;
 
+use crate::bucket_fault::BucketFault;
 use crate::error::{BackupError, failed};
 use crate::storage::{RangeReader, SeekableFile, Storage, path_of};
 
@@ -31,6 +37,9 @@ const REQUEST_TIMEOUT: &str = "2m";
 const RETRY_FOR: Duration = Duration::from_secs(30);
 /// High enough that [`RETRY_FOR`] ends the retries. The default of ten can be used up in two seconds.
 const RETRIES_MAX: usize = 300;
+/// The attempts for one file. The client counts [`RETRY_FOR`] from the start of a request, so it never repeats a long
+/// transfer that breaks.
+const TRANSFERS_MAX: u32 = 3;
 
 /// When a lock is renewed, and when it is stale. A request with all its retries must fit between the two.
 #[derive(Clone, Copy, Debug)]
@@ -69,6 +78,16 @@ impl Bucket {
     /// # Errors
     /// If the URL or a variable is invalid. No request is sent yet.
     pub fn open(url: &str, clock: Arc<dyn Clock>) -> Result<Self, BackupError> {
+        let variables = env::vars_os()
+            .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        Self::open_with(variables.collect(), url, clock)
+    }
+
+    pub(crate) fn open_with(
+        variables: BTreeMap<String, String>,
+        url: &str,
+        clock: Arc<dyn Clock>,
+    ) -> Result<Self, BackupError> {
         let invalid = |why: String| BackupError::InvalidLocation { why };
         let location = url.strip_prefix("s3://").unwrap_or_default();
         let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
@@ -81,7 +100,7 @@ impl Bucket {
             max_retries: RETRIES_MAX,
             ..Default::default()
         };
-        let store = AmazonS3Builder::from_env()
+        let store = settings_of(variables)?
             .with_bucket_name(bucket)
             .with_retry(retry)
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), REQUEST_TIMEOUT)
@@ -126,7 +145,7 @@ impl Bucket {
         let number = getrandom::u64().map_err(|error| failed("naming", "a lock")(error.into()))?;
         let object = self.object(&format!("{LOCKS}/{number:016x}"));
         let written_at = self.clock.now();
-        self.run(self.store.put(&object, PutPayload::new()))
+        retrying(|| self.run(self.store.put(&object, PutPayload::new())))
             .map_err(failed("writing", "a lock"))?;
         if let Err(error) = self.remove_other_locks(&object, previous) {
             // Otherwise it becomes stale.
@@ -171,7 +190,8 @@ impl Bucket {
     }
 
     fn objects(&self, folder: &str) -> io::Result<Vec<ObjectMeta>> {
-        Ok(self.run(self.store.list_with_delimiter(Some(&self.object(folder))))?.objects)
+        let folder = self.object(folder);
+        Ok(retrying(|| self.run(self.store.list_with_delimiter(Some(&folder))))?.objects)
     }
 
     fn delete(&self, object: &Path) -> io::Result<()> {
@@ -198,6 +218,10 @@ impl Bucket {
         self.run(upload.finish()).map(drop)
     }
 
+    fn download(&self, object: &Path) -> io::Result<Bytes> {
+        retrying(|| self.run(async { self.store.get(object).await?.bytes().await }))
+    }
+
     fn run<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
         Ok(self.runtime.block_on(request)?)
     }
@@ -214,7 +238,7 @@ impl Storage for Bucket {
     }
 
     fn read(&self, path: &str) -> io::Result<Option<Vec<u8>>> {
-        match self.run(async { self.store.get(&self.object(path)).await?.bytes().await }) {
+        match self.download(&self.object(path)) {
             Ok(bytes) => Ok(Some(bytes.into())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
@@ -223,11 +247,19 @@ impl Storage for Bucket {
 
     fn open(&self, path: &str) -> io::Result<Box<dyn SeekableFile + '_>> {
         let object = self.object(path);
-        let n_bytes = self.run(self.store.head(&object))?.size;
+        let n_bytes = retrying(|| self.run(self.store.head(&object)))?.size;
+        let mut whole: Option<Bytes> = None;
         Ok(Box::new(RangeReader::new(n_bytes, move |buffer, at| {
             let range = at..n_bytes.min(at + buffer.len() as u64);
-            let bytes = self.run(self.store.get_range(&object, range))?;
-            io::Read::read(&mut &*bytes, buffer)
+            if whole.is_none() {
+                match self.run(self.store.get_range(&object, range)) {
+                    Ok(bytes) => return io::Read::read(&mut &*bytes, buffer),
+                    // Not every server supports ranges. Any other cause ends this request too.
+                    Err(_) => whole = Some(self.download(&object)?),
+                }
+            }
+            let rest = whole.as_ref().and_then(|whole| whole.get(at as usize..));
+            io::Read::read(&mut rest.unwrap_or_default(), buffer)
         })))
     }
 
@@ -236,22 +268,75 @@ impl Storage for Bucket {
     }
 
     fn write(&self, folder: &str, name: &str, bytes: &[u8]) -> io::Result<()> {
-        self.renew_lock()?;
         let object = self.object(&path_of(folder, name));
-        if bytes.len() > PART_BYTES {
-            return self.upload_in_parts(&object, bytes);
-        }
-        self.run(self.store.put(&object, bytes.to_vec().into())).map(drop)
+        retrying(|| {
+            self.renew_lock()?;
+            if bytes.len() > PART_BYTES {
+                return self.upload_in_parts(&object, bytes);
+            }
+            self.run(self.store.put(&object, bytes.to_vec().into())).map(drop)
+        })
     }
 
     fn remove(&self, path: &str) -> io::Result<()> {
-        self.renew_lock()?;
-        self.delete(&self.object(path))
+        retrying(|| self.renew_lock().and_then(|()| self.delete(&self.object(path))))
     }
 
     /// Each request is durable once it has succeeded.
     fn sync(&self, _: &str) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// The client's own `from_env` cannot take back a default.
+fn settings_of(mut variables: BTreeMap<String, String>) -> Result<AmazonS3Builder, BackupError> {
+    const CHECKSUM: &str = "AWS_CHECKSUM_ALGORITHM";
+    // A bucket with Object Lock refuses an upload without a checksum.
+    if variables.entry(CHECKSUM.to_owned()).or_insert_with(|| "sha256".to_owned()) == "none" {
+        variables.remove(CHECKSUM);
+    }
+    let mut settings = AmazonS3Builder::new();
+    for (name, value) in variables {
+        if name.starts_with("AWS_")
+            && let Ok(key) = name.to_ascii_lowercase().parse()
+        {
+            settings = settings.with_config(key, value);
+        }
+    }
+    let setting = |key| settings.get_config_value(&key);
+    let endpoint =
+        setting(AmazonS3ConfigKey::S3Endpoint).or_else(|| setting(AmazonS3ConfigKey::Endpoint));
+    if endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"))
+        && setting(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp)).as_deref()
+            == Some("false")
+    {
+        return Err(BackupError::PlainHttp);
+    }
+    Ok(settings)
+}
+
+/// Repeats a transfer that has broken.
+fn retrying<T>(transfer: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    for _ in 1..TRANSFERS_MAX {
+        match transfer() {
+            Err(error) if is_worth_repeating(&error) => {}
+            result => return result,
+        }
+    }
+    transfer()
+}
+
+fn is_worth_repeating(error: &io::Error) -> bool {
+    // A failed renewal of the lock has had its own attempts.
+    let Some(error) = error.get_ref().filter(|error| error.is::<object_store::Error>()) else {
+        return false;
+    };
+    let error: &(dyn Error + 'static) = error;
+    let mut causes = successors(Some(error), |&error| error.source());
+    match causes.find_map(|cause| cause.downcast_ref::<HttpError>()) {
+        // The client has tried to connect for its whole time.
+        Some(error) => error.kind() != HttpErrorKind::Connect,
+        None => BucketFault::of(&error.to_string()) == Some(BucketFault::Unavailable),
     }
 }
 

@@ -340,6 +340,7 @@ impl Backup<'_, '_> {
         let manifest = self.manifest(export, state);
         self.directory.write_state(&export.state)?;
         self.directory.write_manifest(ManifestName { number, is_complete: true }, &manifest)?;
+        self.directory.read_back(number)?;
         let removed = self.directory.prune(options.n_kept.map_or(usize::MAX, NonZeroUsize::get))?;
         let Manifest { time_ms, summary, .. } = manifest;
         Ok(Created { number, time_ms, summary, copied_bytes: self.all_bytes(), removed })

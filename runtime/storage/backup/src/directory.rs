@@ -1,7 +1,7 @@
 //! A directory of backups: lists, reads, checks and prunes them.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read};
 use std::sync::Arc;
 
 use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, ErasureFilter, small_file};
@@ -183,6 +183,18 @@ impl BackupDirectory {
             return Err(BackupError::Corrupted { number, file, why });
         }
         Ok(bytes)
+    }
+
+    /// Reads the manifest and the state of a new backup in each way that a restore would. A server, or a policy, may
+    /// allow writes and yet fail these reads.
+    pub(crate) fn read_back(&self, number: u32) -> Result<(), BackupError> {
+        let file = ManifestName { number, is_complete: true }.text();
+        let start = self.storage.open(&file).and_then(|mut file| file.read_exact(&mut [0]));
+        let read = start
+            .map_err(failed("reading", &file))
+            .and_then(|()| self.complete(number))
+            .and_then(|manifest| self.read_state_bytes(number, &manifest));
+        read.map(drop).map_err(|error| BackupError::Unreadable { number, source: Box::new(error) })
     }
 
     /// Gives a complete backup another encoded state, and stores `manifest` with that state's name.

@@ -39,6 +39,8 @@ pub enum BackupError {
     SameCluster { cluster: String },
     #[error("the location is not valid: {why}")]
     InvalidLocation { why: String },
+    #[error("the endpoint has no TLS")]
+    PlainHttp,
     #[error(
         "another backup is running, or was killed; its lock {lock} expires in {} s unless it is renewed",
         stale_in.as_secs()
@@ -50,6 +52,14 @@ pub enum BackupError {
     ListingIsStale,
     #[error("the key file must have exactly one line that begins with AGE-SECRET-KEY")]
     InvalidKey,
+    #[error("the key file is protected by a passphrase")]
+    ProtectedKey,
+    #[error("the key file has only a public key")]
+    PublicKey,
+    #[error("the key file has an SSH key, which tidings does not support")]
+    SshKey,
+    #[error("backup {number} was written, but cannot be read back: {source}")]
+    Unreadable { number: u32, source: Box<Self> },
     #[error("the backups are encrypted")]
     KeyNeeded,
     #[error("the backups are encrypted with a different key")]

@@ -32,6 +32,8 @@ mod samples;
 #[cfg(feature = "s3")]
 mod encrypted;
 
+mod bucket_fault;
+
 #[cfg(feature = "s3")]
 mod bucket;
 
@@ -54,6 +56,7 @@ mod backup_test;
 
 #[cfg(feature = "s3")]
 pub use bucket::Bucket;
+pub use bucket_fault::BucketFault;
 pub use create::{BackupOptions, Created, create};
 pub use directory::{BackupDirectory, Listed};
 #[cfg(feature = "s3")]
@@ -64,7 +67,7 @@ pub use manifest::{Manifest, RowsName};
 pub use recover::Survivor;
 pub use restore::{NewNode, Restored, restore};
 pub use retract::Retracted;
-pub use samples::check_unencrypted;
+pub use samples::{check_key_kind, check_unencrypted};
 pub use source::{Exported, Source};
 pub use storage::{SeekableFile, Storage, path_of};
 pub use summary::{Progress, Summary};

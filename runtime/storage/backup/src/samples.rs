@@ -32,6 +32,24 @@ pub fn check_unencrypted(storage: &dyn Storage) -> Result<(), BackupError> {
     if samples.is_empty() { Ok(()) } else { Err(BackupError::KeyNeeded) }
 }
 
+/// Checks that the content of a key file is not one of the other files that age takes as keys.
+///
+/// # Errors
+/// The kind of key that it is instead.
+pub fn check_key_kind(content: &[u8]) -> Result<(), BackupError> {
+    let begins =
+        |start: &[u8]| content.split(|&byte| byte == b'\n').any(|line| line.starts_with(start));
+    if begins(AGE_MAGIC) || begins(b"-----BEGIN AGE ENCRYPTED FILE") {
+        Err(BackupError::ProtectedKey)
+    } else if begins(b"ssh-") || begins(b"-----BEGIN OPENSSH") || begins(b"-----BEGIN RSA") {
+        Err(BackupError::SshKey)
+    } else if begins(b"age1") {
+        Err(BackupError::PublicKey)
+    } else {
+        Ok(())
+    }
+}
+
 /// The paths of a few files, if possible the newest manifests. A location may also be a folder of exports.
 pub(crate) fn samples(storage: &dyn Storage) -> Result<Vec<String>, BackupError> {
     let is_ours = |name: &&String| {

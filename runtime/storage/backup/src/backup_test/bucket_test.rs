@@ -1,16 +1,18 @@
 //! Encrypted backups and locks, on an object store in memory. `tests/accept/object_storage.rs` uses a real server.
 
+use std::io;
+
 use age::secrecy::ExposeSecret;
 use object_store::memory::InMemory;
 use tidings_types::seam::Clock;
 
 use super::*;
 use crate::bucket::LockTimes;
-use crate::{Bucket, Encrypted, check_unencrypted};
+use crate::{Bucket, Encrypted, check_key_kind, check_unencrypted};
 
 type Location = Arc<dyn crate::Storage>;
 
-struct StoppedClock;
+pub(super) struct StoppedClock;
 
 impl Clock for StoppedClock {
     fn now(&self) -> Duration {
@@ -102,6 +104,55 @@ fn a_location_is_only_opened_with_its_own_key() {
     for invalid in [String::new(), "secret".to_owned(), new_key() + &new_key()] {
         assert!(matches!(encrypted(&plain, &invalid), Err(BackupError::InvalidKey)));
     }
+}
+
+#[test]
+fn other_kinds_of_keys_are_named() {
+    let error = |content: &[u8]| check_key_kind(content).unwrap_err().to_string();
+    assert!(error(b"age-encryption.org/v1\n-> scrypt \xff").contains("passphrase"));
+    assert!(error(b"# ada\nage1ql3z7hjy54pw3\n").contains("public"));
+    assert!(error(b"-----BEGIN OPENSSH PRIVATE KEY-----\n").contains("SSH"));
+    check_key_kind(format!("# public key: age1ql3z\n{}", new_key()).as_bytes()).unwrap();
+}
+
+/// A location whose credentials may write and list, but not read.
+struct WriteOnly(Location);
+
+impl crate::Storage for WriteOnly {
+    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
+        self.0.list(folder)
+    }
+
+    fn read(&self, _: &str) -> io::Result<Option<Vec<u8>>> {
+        Err(io::ErrorKind::PermissionDenied.into())
+    }
+
+    fn open(&self, _: &str) -> io::Result<Box<dyn crate::SeekableFile + '_>> {
+        Err(io::ErrorKind::PermissionDenied.into())
+    }
+
+    fn has(&self, _: &str, _: u64) -> bool {
+        false
+    }
+
+    fn write(&self, folder: &str, name: &str, bytes: &[u8]) -> io::Result<()> {
+        self.0.write(folder, name, bytes)
+    }
+
+    fn remove(&self, path: &str) -> io::Result<()> {
+        self.0.remove(path)
+    }
+
+    fn sync(&self, folder: &str) -> io::Result<()> {
+        self.0.sync(folder)
+    }
+}
+
+#[test]
+fn a_backup_that_cannot_be_read_back_fails() {
+    let backups = BackupDirectory::new(Arc::new(WriteOnly(locked_bucket())));
+    let created = create(&backups, &mut Node::with_events(), KEEP_ONE, &mut |_, _| {});
+    assert!(matches!(created, Err(BackupError::Unreadable { number: 1, .. })), "{created:?}");
 }
 
 #[test]

@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
-use tidings_backup::{BackupDirectory, Storage, check_unencrypted};
+use tidings_backup::{BackupDirectory, Storage, check_key_kind, check_unencrypted};
 use tidings_command::error::CliError;
 use tidings_command::output::shell_quote;
 use tidings_config::text_file;
@@ -48,8 +49,11 @@ impl KeyFlag {
                 help: "save the key in a file",
             });
         }
-        let key = text_file::read(path)
-            .map_err(|error| CliError::File { path: path.clone(), reason: error.to_string() })?;
+        let unreadable =
+            |error: io::Error| CliError::File { path: path.clone(), reason: error.to_string() };
+        let content = fs::read(path).map_err(unreadable)?;
+        check_key_kind(&content).map_err(|error| failure(path, &error))?;
+        let key = text_file::read_from(&*content).map_err(unreadable)?;
         open_encrypted(location, access, &key)
     }
 
@@ -124,7 +128,7 @@ fn open_bucket(location: &Path, access: Access) -> Result<Arc<dyn Storage>, CliE
 
 /// Makes Ctrl-C and SIGTERM release the lock before they end the process, so that the next backup need not wait.
 #[cfg(feature = "s3")]
-fn unlock_on_signal(bucket: std::sync::Weak<tidings_backup::Bucket>) -> std::io::Result<()> {
+fn unlock_on_signal(bucket: std::sync::Weak<tidings_backup::Bucket>) -> io::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
 
     /// The user may have pressed Ctrl-C because the server is not responding.

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use tidings_backup::{BackupError, Progress, Summary};
+use tidings_backup::{BackupError, BucketFault, Progress, Summary};
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun, shell_quote};
 use tidings_command::progress;
@@ -94,7 +94,14 @@ pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
         BackupError::ListingIsStale => {
             "use a server with strongly consistent listings, or back up to a directory"
         }
-        BackupError::InvalidKey => "create one with `age-keygen -o FILE`",
+        BackupError::PlainHttp => "use https://, or set AWS_ALLOW_HTTP=true",
+        BackupError::InvalidKey | BackupError::SshKey => {
+            "pass the file that `age-keygen` wrote for these backups; for a new location, run `age-keygen -o FILE`"
+        }
+        BackupError::ProtectedKey => "decrypt it for the command: --key-file <(age -d FILE)",
+        BackupError::PublicKey => {
+            "pass the file with AGE-SECRET-KEY, because each backup reads the earlier ones to copy only what is new"
+        }
         BackupError::KeyNeeded | BackupError::WrongKey => {
             "pass their key with --key-file; to change the key, back up to a new location"
         }
@@ -111,16 +118,38 @@ pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
         BackupError::InvalidExport { .. } => {
             "take the backup with the release of tidings that the nodes run"
         }
-        BackupError::Io { .. } if dir.starts_with("s3:") => {
-            "check the credentials, the region and the endpoint in the AWS_ variables; earlier backups are unchanged"
+        BackupError::Io { .. } | BackupError::Unreadable { .. } if dir.starts_with("s3:") => {
+            bucket_help(BucketFault::of(&error.to_string()))
         }
         BackupError::Version { .. }
         | BackupError::ExportVersion { .. }
         | BackupError::EmptyLog
         | BackupError::Open(_)
+        | BackupError::Unreadable { .. }
         | BackupError::Io { .. } => "no earlier backup and no existing data directory was changed",
     };
     rejection(dir, &error.to_string(), help)
+}
+
+const fn bucket_help(fault: Option<BucketFault>) -> &'static str {
+    match fault {
+        Some(BucketFault::NoCredentials) => {
+            "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give this machine a role"
+        }
+        Some(BucketFault::WrongCredentials) => {
+            "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN"
+        }
+        Some(BucketFault::Forbidden) => {
+            "let these credentials list, get, put and delete objects; a restore needs only list and get"
+        }
+        Some(BucketFault::NoBucket) => "check the name of the bucket, or create it",
+        Some(BucketFault::WrongRegion) => "set AWS_REGION to the region of the bucket",
+        Some(BucketFault::ClockSkew) => "correct the clock of this machine",
+        Some(BucketFault::Unavailable) => {
+            "check the network and AWS_ENDPOINT_URL, and try again; earlier backups are unchanged"
+        }
+        None => "check the server's settings and its log; earlier backups are unchanged",
+    }
 }
 
 /// An error that names a directory, says what is wrong with it, and says what to do.
