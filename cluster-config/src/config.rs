@@ -13,7 +13,7 @@ use tidings_types::limits::{DRAIN_TIMEOUT, SCRUB_INTERVAL_DEFAULT, STEP_HISTORY,
 use tidings_types::name::CredentialName;
 use tidings_types::version::ClusterVersion;
 
-use crate::mapping::{KeyFormat, Location, MessageFormat, ProtobufIndexes};
+use crate::mapping::{Destination, KeyFormat, Location, MessageFormat, ProtobufIndexes};
 use crate::nodes::split_address;
 use crate::value::{self, SettingValue};
 
@@ -474,6 +474,18 @@ pub struct BridgeConfig {
     /// Whether NATS stores a batch of events completely or not at all.
     #[serde(with = "value")]
     pub atomic: bool,
+    /// What `write` names at RabbitMQ.
+    #[serde(with = "value")]
+    pub write_to: Destination,
+    /// The routing key at RabbitMQ, with `{type}` and `{key}` for those of the event; empty: the one with which the
+    /// event came, or else its key.
+    pub routing_key: String,
+    /// Whether an event that no queue of RabbitMQ is bound to counts as done.
+    #[serde(with = "value")]
+    pub skip_unroutable: bool,
+    /// What the queue of a reading bridge is bound to, each as `PATTERN in EXCHANGE`.
+    #[serde(with = "value")]
+    pub bindings: Vec<String>,
     #[serde(with = "value")]
     pub format: MessageFormat,
     /// Where a message has the type of its event; `None`: where its format has it.
@@ -498,6 +510,16 @@ pub struct BridgeConfig {
     #[serde(with = "value")]
     pub key_format: KeyFormat,
     pub registry: RegistryConfig,
+}
+
+impl BridgeConfig {
+    /// The parts of each binding. One that names only an exchange takes all its messages.
+    pub fn exchanges_with_patterns(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.bindings.iter().map(|binding| match binding.rsplit_once(" in ") {
+            Some((pattern, exchange)) => (exchange, pattern),
+            None => (binding.as_str(), "#"),
+        })
+    }
 }
 
 /// The schema registry with which a bridge decodes records.

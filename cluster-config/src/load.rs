@@ -672,6 +672,39 @@ mod tests {
         }
     }
 
+    #[test]
+    fn rabbitmq_routing_is_checked() {
+        let (_dir, options) = with_file(
+            r#"
+            [bridge.in]
+            url = "amqp://a"
+            read = "tidings"
+            topic = "orders"
+            bindings = ["order.* in shop", "billing"]
+            [bridge.out]
+            url = "amqp://a"
+            write = "shop"
+            topic = "orders"
+            routing_key = "eu.{type}"
+            skip_unroutable = true
+            "#,
+        );
+        let loaded = load_from(&options, &[]).unwrap();
+        let bindings: Vec<_> = loaded.config.bridges["in"].exchanges_with_patterns().collect();
+        assert_eq!(bindings, [("shop", "order.*"), ("billing", "#")]);
+        for (name, value, expected) in [
+            ("IN__BINDINGS", "order.*", "PATTERN in EXCHANGE"),
+            ("IN__WRITE_TO", "queue", "in.write_to: applies only to a bridge that writes"),
+            ("OUT__BINDINGS", "shop", "out.bindings: applies only to a bridge that reads"),
+            ("OUT__ROUTING_KEY", "{kind}", "only the placeholders"),
+            ("OUT__WRITE_TO", "queue", "out.routing_key: applies only"),
+            ("OUT__URL", "kafka://a", "out.routing_key: applies only"),
+        ] {
+            let text = complaint(&options, &[(&format!("TIDINGS_BRIDGE__{name}"), value)]);
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+
     const OUTBOX_AND_WEBHOOK: &str = r#"
         [outbox.catalog]
         url = "postgres://relay:sesame@db/catalog"

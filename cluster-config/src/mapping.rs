@@ -48,6 +48,14 @@ pub enum KeyFormat {
     Int64,
 }
 
+/// What a bridge writes to at RabbitMQ.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Destination {
+    #[default]
+    Exchange,
+    Queue,
+}
+
 /// Whether the producers of Protobuf records count the hidden message of a map field among the nested messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ProtobufIndexes {
@@ -123,6 +131,23 @@ impl SettingValue for Vec<Location> {
 
     fn show(&self) -> impl Serialize {
         self.iter().map(ToString::to_string).collect::<Vec<_>>()
+    }
+}
+
+impl SettingValue for Destination {
+    fn parse(text: &str) -> Result<Self, String> {
+        match text {
+            "exchange" => Ok(Self::Exchange),
+            "queue" => Ok(Self::Queue),
+            _ => Err(format!("{text:?} is neither exchange nor queue")),
+        }
+    }
+
+    fn show(&self) -> impl Serialize {
+        match self {
+            Self::Exchange => "exchange",
+            Self::Queue => "queue",
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use tidings_types::limits::ID_BYTES_MAX;
 use tidings_types::name::TopicName;
 
 use crate::config::{BridgeConfig, Config, OutboxConfig, RegistryConfig, Secret, WebhookConfig};
-use crate::mapping::{KeyFormat, Location, MessageFormat};
+use crate::mapping::{Destination, KeyFormat, Location, MessageFormat};
 use crate::quantity::show_duration;
 use crate::url::{check_no_secret, quoted_url};
 
@@ -191,6 +191,7 @@ fn validate_bridge(bridge: &BridgeConfig, check: Check<'_>) {
         reason.to_owned(),
     );
     validate_subjects(bridge, check);
+    validate_routing(bridge, check);
     validate_extra_headers(bridge, check);
     validate_mapping(bridge, check);
     validate_registry(&bridge.registry, check);
@@ -214,6 +215,39 @@ fn validate_subjects(bridge: &BridgeConfig, check: Check<'_>) {
         let reason =
             format!("{subject:?} is not a subject such as shop.placed, shop.*.paid or shop.>");
         check("subjects", is_valid, reason);
+    }
+}
+
+fn validate_routing(bridge: &BridgeConfig, check: Check<'_>) {
+    let is_rabbitmq = ["amqp", "amqps"].contains(&bridge.connection.scheme());
+    let writes = is_rabbitmq && bridge.read.is_empty();
+    let has_exchange = bridge.write_to == Destination::Exchange;
+    check(
+        "write_to",
+        writes || has_exchange,
+        "applies only to a bridge that writes to RabbitMQ".to_owned(),
+    );
+    for (key, is_set) in [
+        ("routing_key", !bridge.routing_key.is_empty()),
+        ("skip_unroutable", bridge.skip_unroutable),
+    ] {
+        let reason = "applies only to a bridge that writes to an exchange of RabbitMQ";
+        check(key, !is_set || (writes && has_exchange), reason.to_owned());
+    }
+    let text = bridge.routing_key.replace("{type}", "").replace("{key}", "");
+    let reason = "may have only the placeholders {type} and {key}, in at most 200 bytes";
+    let is_valid = !text.contains(['{', '}']) && bridge.routing_key.len() <= REMOTE_NAME_BYTES_MAX;
+    check("routing_key", is_valid, reason.to_owned());
+    for (exchange, pattern) in bridge.exchanges_with_patterns() {
+        let reason = "applies only to a bridge that reads from RabbitMQ";
+        check("bindings", is_rabbitmq && bridge.write.is_empty(), reason.to_owned());
+        let is_valid = !exchange.is_empty()
+            && !exchange.contains(['*', '#'])
+            && exchange.len().max(pattern.len()) <= REMOTE_NAME_BYTES_MAX;
+        let reason = format!(
+            "{exchange:?} is not an exchange; write \"PATTERN in EXCHANGE\", as in \"order.* in shop\""
+        );
+        check("bindings", is_valid, reason);
     }
 }
 

@@ -3,6 +3,8 @@
 //! Another program's part is played by the Python client pika. Unlike the client of the bridges, it
 //! can send texts that are not UTF-8.
 
+use std::io::{Read, Write};
+use std::net::TcpListener;
 use std::thread::sleep;
 
 use serde_json::json;
@@ -89,6 +91,113 @@ fn only_the_events_that_the_broker_never_takes_become_dead_letters() {
     node.bridge_becomes("ids-out", json!({ "copied": 2 }));
     let print_ids = "print([channel.basic_get('ids-out')[1].message_id for _ in range(2)])";
     assert_contains(&with_channel(&broker, &[print_ids]), "order 7");
+}
+
+fn queue_length(broker: &Broker, queue: &str) -> u64 {
+    let print =
+        format!("print(channel.queue_declare('{queue}', passive=True).method.message_count)");
+    with_channel(broker, &[&print]).trim().parse().unwrap()
+}
+
+#[test]
+#[ignore = "broker"]
+fn bridges_route_by_type_write_to_queues_and_bind_their_own() {
+    let broker = Broker::own(Kind::RabbitMq, "");
+    with_channel(&broker, &["channel.queue_declare('jobs', durable=True)"]);
+    let settings = [
+        bridge("placed", &broker.url, "read", "placed", "placed"),
+        "create = true\nbindings = ['*.order.placed in shop']\nkey_from = ['/customer']\n"
+            .to_owned(),
+        bridge("shop", &broker.url, "write", "shop", "orders"),
+        "create = true\nrouting_key = 'eu.{type}'\nskip_unroutable = true\n".to_owned(),
+        bridge("jobs", &broker.url, "write", "jobs", "orders") + "write_to = 'queue'\n",
+        bridge("all", &broker.url, "write", "all", "orders") + "create = true\n",
+    ];
+    let node = Node::serving(&settings.concat());
+    node.bridge_becomes("placed", json!({ "state": "running" }));
+    let order = |kind| json!({ "type": kind, "key": "k", "data": { "customer": "ada" } });
+    node.publish_all("orders", ["order.viewed.v1", "order.placed.v1"].map(order)).unwrap();
+
+    let shop = node.bridge_becomes("shop", json!({ "copied": 1, "lag": 0, "last_error": null }));
+    assert_contains(&shop["note"].to_string(), "no queue is bound to them: 1");
+    node.bridge_becomes("placed", json!({ "copied": 1 }));
+    let [placed] = node.events("placed").try_into().unwrap();
+    assert_eq!([&placed["type"], &placed["key"]], ["order.placed.v1", "ada"]);
+    assert_contains(&placed["headers"].to_string(), r#"["amqp-routing-key","eu.order.placed"]"#);
+    node.bridge_becomes("jobs", json!({ "copied": 2 }));
+    let print_types = "print([channel.basic_get('jobs')[1].type for _ in range(2)])";
+    assert_contains(
+        &with_channel(&broker, &[print_types]),
+        "['order.viewed.v1', 'order.placed.v1']",
+    );
+
+    eventually(PATIENCE, || {
+        node.publish_all("orders", ["order.viewed.v1"; 10].map(order)).unwrap();
+        let status = node.status().to_string();
+        if status.contains("Nobody reads the queue all") { Ok(()) } else { Err(status) }
+    });
+}
+
+/// The missing registry keeps the bridge from reading its socket, which also carries the broker's heartbeats.
+#[test]
+#[ignore = "broker"]
+fn large_messages_wait_at_the_broker_while_the_registry_is_down() {
+    let broker = Broker::own(Kind::RabbitMq, "");
+    with_channel(
+        &broker,
+        &[
+            r#"record = b'\0\0\0\0\1"' + b'a' * 500_000 + b'"'"#,
+            "channel.queue_declare('large', durable=True)",
+            "channel.confirm_delivery()",
+            "for _ in range(60): channel.basic_publish('', 'large', record)",
+        ],
+    );
+    let port = free_port();
+    let registry = format!("registry.url = 'http://127.0.0.1:{port}'\n");
+    let node = Node::serving(&(bridge("large", &broker.url, "read", "large", "large") + &registry));
+    node.bridge_becomes("large", json!({ "state": "failing" }));
+    sleep(secs(15));
+    let (mut request, _) = TcpListener::bind(("127.0.0.1", port)).unwrap().accept().unwrap();
+    assert!(request.read(&mut [0; 4_096]).unwrap() > 0);
+    let schema = r#"{"schemaType": "JSON", "schema": "{}"}"#;
+    write!(request, "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{schema}", schema.len()).unwrap();
+    node.bridge_becomes("large", json!({ "copied": 60, "repeated": 0 }));
+    assert_eq!(node.run("topic show large")["end"], 60);
+}
+
+#[test]
+#[ignore = "broker"]
+fn an_alarm_and_a_full_queue_cause_no_flood_of_copies() {
+    let broker = Broker::own(Kind::RabbitMq, "");
+    with_channel(
+        &broker,
+        &[
+            "channel.exchange_declare('both', 'fanout', durable=True)",
+            "limit = {'x-max-length': 0, 'x-overflow': 'reject-publish'}",
+            "channel.queue_declare('full', durable=True, arguments=limit)",
+            "channel.queue_declare('healthy', durable=True)",
+            "for queue in ('full', 'healthy'): channel.queue_bind(queue, 'both')",
+        ],
+    );
+    let settings = bridge("both", &broker.url, "write", "both", "both")
+        + &bridge("out", &broker.url, "write", "out", "out")
+        + "create = true\n";
+    let node = Node::serving(&settings);
+    node.publish_fields("both", [json!({ "key": "k" })]);
+    node.bridge_becomes("both", json!({ "last_error": "a queue is full" }));
+    sleep(secs(8));
+    assert!(queue_length(&broker, "healthy") <= 2);
+    with_channel(&broker, &["channel.queue_unbind('full', 'both')"]);
+    node.bridge_becomes("both", json!({ "copied": 1 }));
+
+    broker.evaluate("vm_memory_monitor:set_vm_memory_high_watermark(0.0).");
+    let events: [_; 40] = std::array::from_fn(|key| json!({ "key": key.to_string() }));
+    node.publish_fields("out", events);
+    node.bridge_becomes("out", json!({ "state": "failing", "last_error": "blocks publishers" }));
+    sleep(secs(15));
+    broker.evaluate("vm_memory_monitor:set_vm_memory_high_watermark(0.6).");
+    node.bridge_becomes("out", json!({ "copied": 40, "state": "running" }));
+    becomes(PATIENCE, 40, || queue_length(&broker, "out"));
 }
 
 /// The queue is bound in the middle of a batch, again and again.

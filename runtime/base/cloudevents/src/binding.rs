@@ -35,8 +35,13 @@ pub struct Binding {
 impl Binding {
     pub const HTTP: Self =
         Self { prefixes: &["ce-"], has_header_lines: true, is_strict: true, ..Self::BASE };
-    pub const KAFKA: Self =
-        Self { prefixes: &["ce_"], key_header: Some("kafka-key"), ..Self::BASE };
+    /// Spring Cloud Stream can write the prefix of HTTP.
+    pub const KAFKA: Self = Self {
+        prefixes: &["ce_"],
+        old_prefixes: &["ce-"],
+        key_header: Some("kafka-key"),
+        ..Self::BASE
+    };
     pub const NATS: Self = Self {
         prefixes: &["ce-"],
         content_type: "Content-Type",

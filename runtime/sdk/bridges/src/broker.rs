@@ -60,6 +60,8 @@ pub(crate) struct Bridge {
     /// The highest sequence that this process has read. It outlives a position that the broker forgets.
     #[cfg_attr(not(feature = "nats"), allow(dead_code, reason = "only NATS has one sequence"))]
     pub(crate) last_read: Arc<AtomicU64>,
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) rabbit_writers: Arc<crate::rabbitmq::Shared>,
     /// The status that operators see.
     pub(crate) status: Arc<BridgeStatus>,
 }
@@ -93,6 +95,8 @@ impl Bridge {
             retention: None,
             needs_small_batches,
             last_read,
+            #[cfg(feature = "rabbitmq")]
+            rabbit_writers: Arc::default(),
             status,
         }
     }
@@ -247,6 +251,11 @@ pub(crate) trait Reader: Sized + Send + 'static {
         async { Ok(Vec::new()) }
     }
 
+    /// Keeps the connection alive while the last messages are stored. Returns if another reader may have got them.
+    fn lost(&mut self) -> impl Future<Output = BrokerError> + Send {
+        std::future::pending()
+    }
+
     /// The messages are stored and need not be read again.
     fn acknowledge(
         &mut self,
@@ -263,6 +272,8 @@ pub(crate) struct Stored {
     pub(crate) at: EventPosition,
     /// Whether the broker has recognized the message, and stored nothing.
     pub(crate) is_repeated: bool,
+    /// Whether nobody wanted the message, and the settings allow that.
+    pub(crate) is_skipped: bool,
 }
 
 /// Sends messages and waits until they are stored.
@@ -272,6 +283,8 @@ pub(crate) trait Writer: Sized + Send + Sync + 'static {
     const WORKERS: usize = 4;
     /// Whether all workers use one client.
     const IS_SHARED: bool = false;
+    /// The timeout for one batch: longer than connecting, waiting for all confirmations, and the longest pause.
+    const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
     fn connect(bridge: &Bridge) -> impl Future<Output = Result<Self, BrokerError>> + Send;
 

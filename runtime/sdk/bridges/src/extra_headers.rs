@@ -21,7 +21,7 @@ pub(crate) fn add_extra_headers(message: &mut Message, config: &BridgeConfig) {
 }
 
 /// The inverse of `type_from`, which appends `.v1` to an unversioned type.
-fn foreign_type(kind: &str) -> &str {
+pub(crate) fn foreign_type(kind: &str) -> &str {
     match kind.strip_suffix(".v1") {
         Some(base) if kind_without_version(base) == base => base,
         _ => kind,

@@ -10,6 +10,8 @@ pub(crate) mod failure;
 
 mod registry;
 
+mod unpacking;
+
 pub(crate) mod decoder;
 
 mod events;
@@ -128,7 +130,11 @@ async fn copy<R: Reader>(
             Some(appender) => {
                 appender.append(&messages, &mut decoder, reader.extents().await?).await?
             }
-            None => publishing.publish::<R>(&mut decoder, &messages).await?,
+            None => tokio::select! {
+                biased;
+                published = publishing.publish::<R>(&mut decoder, &messages) => published?,
+                error = reader.lost() => return Err(error.into()),
+            },
         }
         if !messages.is_empty() {
             reader.acknowledge(receipts).await?;

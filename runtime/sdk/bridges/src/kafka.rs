@@ -101,6 +101,26 @@ const PRODUCER: [(&str, &str); 9] = [
     ("statistics.interval.ms", "2000"),
 ];
 
+/// The settings with two names: first the one that tidings uses, and then the other.
+const ALIASES: [(&str, &str); 11] = [
+    ("bootstrap.servers", "metadata.broker.list"),
+    ("max.in.flight", "max.in.flight.requests.per.connection"),
+    ("sasl.mechanism", "sasl.mechanisms"),
+    ("sasl.oauthbearer.client.id", "sasl.oauthbearer.client.credentials.client.id"),
+    ("sasl.oauthbearer.client.secret", "sasl.oauthbearer.client.credentials.client.secret"),
+    ("max.partition.fetch.bytes", "fetch.message.max.bytes"),
+    ("linger.ms", "queue.buffering.max.ms"),
+    ("retries", "message.send.max.retries"),
+    ("compression.type", "compression.codec"),
+    ("acks", "request.required.acks"),
+    ("message.timeout.ms", "delivery.timeout.ms"),
+];
+
+/// The client applies its settings in any order, so a setting must have only one name there.
+fn own_name(option: &str) -> &str {
+    ALIASES.iter().find(|(_, other)| *other == option).map_or(option, |(own, _)| own)
+}
+
 /// All settings of a client. Later ones override earlier ones.
 fn client_config(connection: &ConnectionConfig, own: &[(&str, &str)]) -> ClientConfig {
     let ConnectionConfig { url, user, password, ca_file, options, .. } = connection;
@@ -131,7 +151,7 @@ fn client_config(connection: &ConnectionConfig, own: &[(&str, &str)]) -> ClientC
         },
     );
     for (name, value) in options {
-        client.set(name, value.expose());
+        client.set(own_name(name), value.expose());
     }
     client
 }
@@ -150,6 +170,10 @@ fn consumer_config(connection: &ConnectionConfig, group: &str) -> ClientConfig {
 
 /// Whether the client can be created with these settings.
 pub(crate) fn check(connection: &ConnectionConfig) -> Result<(), String> {
+    let is_set = |name: &str| connection.options.contains_key(name);
+    if let Some((own, other)) = ALIASES.iter().find(|(own, other)| is_set(own) && is_set(other)) {
+        return Err(format!("options: {own} and {other} are the same setting; remove one"));
+    }
     let config = client_config(connection, &[]).create_native_config();
     config.map(drop).map_err(|error| match error {
         KafkaError::ClientConfig(_, reason, ..)
@@ -172,6 +196,24 @@ mod tests {
     use tidings_config::config::Secret;
 
     use super::*;
+
+    #[test]
+    fn an_option_overrides_ours_under_either_name() {
+        for (other, own, value) in [
+            ("request.required.acks", "acks", "1"),
+            ("queue.buffering.max.ms", "linger.ms", "7"),
+            ("delivery.timeout.ms", "message.timeout.ms", "9"),
+            ("sasl.mechanisms", "sasl.mechanism", "SCRAM-SHA-512"),
+        ] {
+            let mut connection = ConnectionConfig::default();
+            connection.user = "ada".to_owned();
+            connection.options.insert(other.to_owned(), Secret::new(value));
+            let config = client_config(&connection, &PRODUCER);
+            assert_eq!((config.get(own), config.get(other)), (Some(value), None));
+            connection.options.insert(own.to_owned(), Secret::new(value));
+            assert!(check(&connection).unwrap_err().contains("the same setting"));
+        }
+    }
 
     #[test]
     fn settings_of_the_client_are_checked_at_the_start() {

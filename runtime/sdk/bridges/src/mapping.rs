@@ -61,6 +61,27 @@ impl<'a> Mapping<'a> {
         Self { config, binding, kind, source, changes: Changes::default() }
     }
 
+    pub(crate) const fn binding(&self) -> &Binding {
+        &self.binding
+    }
+
+    /// Whether the settings ask for events that handlers can read. Otherwise each message is copied as it is.
+    pub(crate) fn converts(&self) -> bool {
+        let BridgeConfig {
+            r#type,
+            format,
+            type_from,
+            id_from,
+            key_from,
+            payload_from,
+            registry,
+            ..
+        } = self.config;
+        !(r#type.is_empty() && key_from.is_empty() && registry.url.is_empty())
+            || *format != MessageFormat::Plain
+            || type_from.iter().chain(id_from).chain(payload_from).next().is_some()
+    }
+
     /// Whether the key of a message must be decoded. Other keys stay as they are, because a binary number can look
     /// like a key with a schema id.
     pub(crate) fn reads_key(&self) -> bool {
@@ -72,6 +93,19 @@ impl<'a> Mapping<'a> {
 
     /// The events of a message. If it cannot be mapped, the only one is refused, and has the original bytes.
     pub(crate) fn events(&mut self, content: &Content<'_>) -> Vec<Received> {
+        let mut events = self.events_with_any_type(content);
+        // The types of handlers end in a version, and the types of other programs seldom do.
+        if self.converts() && content.message.lineage != Lineage::Original {
+            for received in events.iter_mut().filter(|received| !received.is_refused()) {
+                if received.fields.kind != self.kind {
+                    add_version(&mut received.fields.kind);
+                }
+            }
+        }
+        events
+    }
+
+    fn events_with_any_type(&mut self, content: &Content<'_>) -> Vec<Received> {
         let mut parts = match self.parts_of_format(content) {
             Ok(Some(parts)) => parts,
             Ok(None) => return Vec::new(),
@@ -160,11 +194,8 @@ impl<'a> Mapping<'a> {
         {
             parts.overrides.kind = Some(kind);
         }
-        // The types of handlers end in a version, and the types of other programs seldom do.
-        if let Some(kind) = &mut parts.overrides.kind
-            && kind_without_version(kind).len() == kind.len()
-        {
-            kind.push_str(".v1");
+        if let Some(kind) = &mut parts.overrides.kind {
+            add_version(kind);
         }
         if let Some(location) = id_from
             && let Some(id) = find_text("id_from", location, content, parts)?
@@ -210,6 +241,13 @@ impl<'a> Mapping<'a> {
             });
         }
         if let Some(key) = &parts.overrides.key {
+            // A routing key often carries a region or a tenant, and the broker forgets it.
+            if let Some(name) = self.binding.key_header
+                && name != KAFKA_KEY
+                && message.key != *key
+            {
+                message.headers.push((name.to_owned(), message.key.clone()));
+            }
             message.key.clone_from(key);
             let names = [KEY_SCHEMA_HEADER, KEY_ENCODING, KAFKA_KEY];
             remove_headers(&mut message.headers, |(name, _)| names.contains(&name.as_str()));
@@ -230,6 +268,12 @@ impl<'a> Mapping<'a> {
                 .binding
                 .attribute(header)
                 .is_some_and(|it| it == CONTENT_TYPE || it == "dataschema")
+    }
+}
+
+fn add_version(kind: &mut String) {
+    if kind_without_version(kind).len() == kind.len() {
+        kind.push_str(".v1");
     }
 }
 

@@ -10,15 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use async_nats::jetstream::consumer::pull::MessagesErrorKind;
-use async_nats::jetstream::consumer::{PullConsumer, pull};
+use async_nats::jetstream::consumer::PullConsumer;
 use async_nats::jetstream::message::Info;
 use async_nats::jetstream::stream::RetentionPolicy;
 use async_nats::jetstream::{self, stream};
 use async_nats::{HeaderMap, HeaderValue};
 use bytes::Bytes;
-use futures_util::StreamExt;
-use futures_util::stream::ReadyChunks;
 use tidings_actors::status::bridge::BridgeStatus;
 use tidings_cloudevents::Binding;
 use tidings_types::offset::EventPosition;
@@ -43,6 +40,8 @@ mod partitions;
 
 mod positions;
 
+mod pulls;
+
 mod settings;
 
 mod streams;
@@ -53,13 +52,16 @@ mod target;
 
 mod unreadable;
 
+mod window;
+
 mod writer;
 
 pub(crate) use channels::NatsBroker;
-use connection::{Connection, connect, unreachable};
+use connection::{Connection, connect_for_reading, unreachable};
 use consumer::{Source, find_consumer};
 pub(crate) use ingress::NatsIngress;
 use positions::extent_of;
+use pulls::Pulls;
 use streams::{create_stream, stream_error, stream_of};
 pub(crate) use writer::NatsWriter;
 
@@ -88,8 +90,6 @@ const ACK_WAIT: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// The most messages that are read and not yet acknowledged. After a crash, at most this many are read twice.
 const UNACKED_MAX: usize = 10_000;
 const PULL_MESSAGES: usize = 2_000;
-/// The bytes that one request asks for, which is more than the largest message that a server can accept.
-const PULL_BYTES: usize = 65 << 20;
 const BATCH_MESSAGES: usize = 1_000;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -113,7 +113,7 @@ pub(crate) struct NatsReader {
     unreadable: Vec<(Message, u64)>,
     /// The number of interruptions of the connection when this reader started.
     n_interruptions: u32,
-    messages: ReadyChunks<pull::Stream>,
+    pulls: Pulls,
     /// The pin that this reader had last.
     pin: Option<String>,
     /// A pin in the current batch that the server has taken away. Saves a request for each message.
@@ -132,8 +132,8 @@ pub(crate) struct NatsReader {
     n_missed: u64,
     status: Arc<BridgeStatus>,
     /// The last acknowledged message when this reader was idle, if later messages were not
-    /// acknowledged.
-    idle_floor: Option<u64>,
+    /// acknowledged, and [`Pulls::n_expired`] at that time.
+    idle_floor: Option<(u64, u64)>,
     /// Whether the last check found no pinned reader, and messages that were not acknowledged.
     was_orphaned: bool,
     /// How long the server waits for requests of the pinned reader.
@@ -167,8 +167,9 @@ impl Reader for NatsReader {
             pin_timeout: PIN_TIMEOUT,
             is_out_of_order: false,
             unacked_max: UNACKED_MAX,
+            n_readers: 1,
         };
-        let connection = connect(bridge).await?;
+        let connection = connect_for_reading(bridge).await?;
         let opening = Self::open(bridge, connection.clone(), source, resume, has_failed);
         let stream = stream_of(&bridge.config.read);
         opening.await.map_err(|error| stream_error(&stream, connection.incidents.explain(error)))
@@ -230,7 +231,7 @@ impl NatsReader {
         let last_read = bridge.last_read.load(Ordering::Relaxed);
         let delivered =
             if last_read <= stream.cached_info().state.last_sequence { last_read } else { 0 };
-        let messages = pull_from(&consumer).await?.ready_chunks(BATCH_MESSAGES);
+        let pulls = Pulls::open(&connection, &consumer, source.n_readers).await?;
         bridge.status.repeated(0);
         Ok(Self {
             connection,
@@ -239,7 +240,7 @@ impl NatsReader {
             consumer,
             unreadable,
             n_interruptions,
-            messages,
+            pulls,
             pin: None,
             lost_pin: None,
             pinned_until: None,
@@ -269,26 +270,16 @@ impl NatsReader {
             return Ok(read.map(|(message, at)| (message, Receipt::Sequence(at))).collect());
         }
         // Tokio's cooperative budget would end each batch after 128 messages, and each batch costs an fsync.
-        let Ok(batch) = timeout(CHECK_INTERVAL, unconstrained(self.messages.next())).await else {
-            self.check_connection()?;
-            let floor = self.check_pin().await?;
-            // Nothing is being stored now. If nothing has changed since the last check either, messages or
-            // acknowledgements were lost with a connection.
-            if floor.is_some() && mem::replace(&mut self.idle_floor, floor) == floor {
-                self.reset().await?;
-            }
-            return Ok(Vec::new());
+        let Ok(batch) = timeout(CHECK_INTERVAL, unconstrained(self.pulls.next())).await else {
+            return self.check_idle().await.map(|()| Vec::new());
         };
         self.idle_floor = None;
         self.lost_pin = None;
         let mut read = Vec::new();
         let mut n_pending = 0;
         let mut last_sequence = 0;
-        for message in batch.ok_or_else(|| unreachable("the subscription has ended"))? {
-            if message.as_ref().is_err_and(|it| it.kind() == MessagesErrorKind::NoResponders) {
-                self.connection.note_no_responders().await;
-            }
-            let message = message.map_err(unreachable)?;
+        for message in batch? {
+            let message = jetstream::Message { message, context: self.connection.context.clone() };
             let info = message.info().map_err(unreachable)?;
             if self.is_next(&message, &info).await? {
                 n_pending = info.pending;
@@ -324,6 +315,24 @@ impl NatsReader {
         self.delivered = self.delivered.max(last_sequence);
         self.last_read.store(self.delivered, Ordering::Relaxed);
         Ok(read)
+    }
+
+    /// Nothing is being stored now. If messages stay unacknowledged although none is on its way, they or their
+    /// acknowledgements were lost with a connection.
+    async fn check_idle(&mut self) -> Result<(), BrokerError> {
+        self.check_connection()?;
+        let Some(floor) = self.check_pin().await? else { return Ok(()) };
+        let n_expired = self.pulls.n_expired();
+        match self.idle_floor {
+            Some((before, n_before)) if before == floor => {
+                if n_expired > n_before {
+                    self.idle_floor = None;
+                    self.reset().await?;
+                }
+            }
+            _ => self.idle_floor = Some((floor, n_expired)),
+        }
+        Ok(())
     }
 
     async fn find_extent(&mut self) -> Result<Extent, BrokerError> {
@@ -521,25 +530,6 @@ impl NatsReader {
         };
         Ok((is_pinned && has_pending).then_some(info.ack_floor.stream_sequence))
     }
-}
-
-async fn pull_from(consumer: &PullConsumer) -> Result<pull::Stream, BrokerError> {
-    let found = consumer.cached_info();
-    // The server can have a limit for requests, which it gives to each consumer. Zero means no
-    // limit.
-    let within = |wanted: usize, limit: i64| match usize::try_from(limit) {
-        Ok(limit @ 1..) => wanted.min(limit),
-        _ => wanted,
-    };
-    consumer
-        .stream()
-        .group(PRIORITY_GROUP)
-        .max_messages_per_batch(within(PULL_MESSAGES, found.config.max_batch))
-        .max_bytes_per_batch(within(PULL_BYTES, found.config.max_bytes))
-        .expires(PULL_TIMEOUT)
-        .messages()
-        .await
-        .map_err(unreachable)
 }
 
 /// Converts a message of the client. Messages up to `delivered` are repeated.

@@ -31,9 +31,6 @@ use crate::extra_headers::add_extra_headers;
 use crate::message::Message;
 use crate::record_ids::content_hash;
 
-/// The timeout for one batch: longer than connecting, waiting for all confirmations, and the
-/// longest pause.
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest first attempt after which a second attempt searches for the message that has ended the connection. After
 /// a first attempt that took longer, there may be no time for a second attempt. It exceeds the timeout of a NATS
 /// request, because a message that makes that server close the connection only times out.
@@ -48,7 +45,7 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         // If the target does not accept an event now, that is not the event's fault. Later events
         // of its key wait.
         retry: RetryPolicy { attempts: Some(u32::MAX), ..RetryPolicy::default() },
-        timeout: TIMEOUT,
+        timeout: W::BATCH_TIMEOUT,
         wait_limit: Duration::MAX,
         on_max_attempts: Some(OnMaxAttempts::DeadLetter),
         reacts: false,
@@ -223,7 +220,8 @@ impl<W: Writer> Sender<W> {
         let position = at.position.clone();
         let offset = Some(last.offset.get());
         let status = &self.bridge.status;
-        status.copied(stored.clone().count() as u64, position, offset, wall_ms());
+        let n_copied = stored.clone().filter(|(_, stored)| !stored.is_skipped).count();
+        status.copied(n_copied as u64, position, offset, wall_ms());
         let n_repeated = stored.filter(|(_, stored)| stored.is_repeated).count() as u64;
         if n_repeated > 0 {
             status.repeated(n_repeated);

@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
-use crate::client::cache::Cache;
+use crate::client::cache::{Cache, Part, SchemaKey};
 use crate::client::http::Http;
 use crate::client::settings::Settings;
 use crate::decoded::{Decoded, Options};
 use crate::error::{Error, InvalidSettings, Undecodable};
-use crate::frame::{Framed, SchemaId};
+use crate::frame::Framed;
 use crate::schema::Schema;
 
 /// How long a server of the registry gets to learn of a schema that was just registered at another.
@@ -30,6 +30,7 @@ const PAUSE_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// A client of one registry.
 pub struct Registry {
     http: Http,
+    topic: Option<String>,
     options: Options,
     state: Mutex<State>,
 }
@@ -47,41 +48,58 @@ impl Registry {
     pub fn new(settings: Settings) -> Result<Self, InvalidSettings> {
         let state = State { cache: Cache::new(settings.cache_bytes_max), paused_at: None };
         let http = Http::new(&settings)?;
-        Ok(Self { http, options: settings.options, state: Mutex::new(state) })
+        Ok(Self {
+            http,
+            topic: settings.topic,
+            options: settings.options,
+            state: Mutex::new(state),
+        })
     }
 
-    /// Decodes a key or a value. It waits only if the schema is not cached, and it is cancel-safe.
+    /// Decodes a value. It waits only if the schema is not cached, and it is cancel-safe.
     ///
     /// # Errors
     /// See [`Error`] for what the caller must do.
     pub async fn decode(&self, record: Framed<'_>) -> Result<Decoded, Error> {
-        Ok(self.schema(record.id).await?.decode(record, &self.options)?)
+        Ok(self.schema((record.id, Part::Value)).await?.decode(record, &self.options)?)
     }
 
-    /// The schema with this id, from the cache if possible.
+    /// As [`Self::decode`], for a key.
     ///
     /// # Errors
-    /// [`Error::Undecodable`] means that the registry works, and that the schema is missing or invalid.
-    pub async fn schema(&self, id: SchemaId) -> Result<Arc<Schema>, Error> {
-        if let Some(answer) = self.state().cache.get(id, Instant::now) {
+    /// See [`Error`] for what the caller must do.
+    pub async fn decode_key(&self, record: Framed<'_>) -> Result<Decoded, Error> {
+        Ok(self.schema((record.id, Part::Key)).await?.decode(record, &self.options)?)
+    }
+
+    /// A schema, from the cache if possible. [`Error::Undecodable`] means that the registry works, and that the schema
+    /// is missing or invalid.
+    async fn schema(&self, key: SchemaKey) -> Result<Arc<Schema>, Error> {
+        if let Some(answer) = self.state().cache.get(key, Instant::now) {
             return Ok(answer?);
         }
         // The box keeps the future small for the many records that find their schema above.
-        let answer = match Box::pin(self.load(id)).await {
+        let answer = match Box::pin(self.load(key)).await {
             Ok(schema) => Ok(Arc::new(schema)),
             Err(Error::Undecodable(failure)) => Err(failure),
             Err(unavailable @ Error::Unavailable(_)) => return Err(unavailable),
         };
-        self.state().cache.insert(id, answer.clone(), Instant::now());
+        self.state().cache.insert(key, answer.clone(), Instant::now());
         Ok(answer?)
     }
 
-    async fn load(&self, id: SchemaId) -> Result<Schema, Error> {
-        let mut source = fetch::source(&self.http, id).await?;
+    async fn load(&self, (id, part): SchemaKey) -> Result<Schema, Error> {
+        let suffix = match part {
+            Part::Key => "key",
+            Part::Value => "value",
+        };
+        let subject = self.topic.as_ref().map(|topic| format!("{topic}-{suffix}"));
+        let subject = subject.as_deref();
+        let mut source = fetch::source(&self.http, id, subject).await?;
         if source.is_none() && self.may_pause() {
             sleep(CATCH_UP_TIME).await;
             self.state().paused_at = Some(Instant::now());
-            source = fetch::source(&self.http, id).await?;
+            source = fetch::source(&self.http, id, subject).await?;
         }
         let source = source.ok_or_else(|| Undecodable {
             format: None,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use serde_json::value::RawValue;
 use tidings_config::config::BridgeConfig;
-use tidings_config::mapping::{MessageFormat, ProtobufIndexes};
+use tidings_config::mapping::{Location, MessageFormat, ProtobufIndexes};
 use tidings_registry::{
     Decoded, Error, Framed, KEY_SCHEMA_HEADER, MessageIndexes, NotFramed, Options, Unavailable,
     VALUE_SCHEMA_HEADER, connect,
@@ -18,11 +18,12 @@ use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, Reader};
 use crate::inbound::failure::{Failure, interrupted};
 use crate::inbound::registry::{self, Registry};
+use crate::inbound::unpacking::{advice_to_unpack, unpack};
 use crate::key_format::{self, key_bytes};
 use crate::mapping::Mapping;
 use crate::mapping::content::{Body, Content, advice_to_decode, is_tombstone};
 use crate::marks::header_bytes;
-use crate::message::{Message, Received};
+use crate::message::{IdSource, Message, Received};
 
 /// The most JSON that one record may become. A change has two rows, each of which may fill an event.
 const JSON_BYTES_MAX: usize = 3 * EVENT_BYTES_MAX;
@@ -104,6 +105,42 @@ impl<'a> Decoder<'a> {
         if message.is_instruction {
             return Ok(Vec::new());
         }
+        if !self.mapping.converts() {
+            return self.events_of_plain(message).await;
+        }
+        let parts = match unpack(message, self.mapping.binding()) {
+            Ok(Some(parts)) => parts,
+            Ok(None) => return self.events_of_plain(message).await,
+            Err(reason) => {
+                let value = Body::raw(message.payload.clone());
+                let content = Content { message, key: Body::default(), value };
+                return Ok(vec![self.mapping.refused(&content, reason)]);
+            }
+        };
+        let mut events = Vec::new();
+        let id_from = &self.bridge.config.id_from;
+        let is_id_in_part = matches!(id_from, Some(Location::Value(_) | Location::Payload(_)));
+        for (number, part) in (1..).zip(&parts) {
+            for mut received in self.events_of_plain(part).await? {
+                // All parts of a batch have the same headers.
+                if parts.len() > 1 && !is_id_in_part && received.id_source != IdSource::Position {
+                    received.fields.id = format!("{}:{number}", received.fields.id);
+                }
+                // The report may be the only copy, and only the original is sure to fit into it.
+                if let Err(reason) = received.check()
+                    && received.fields.payload.len() > message.payload.len()
+                {
+                    let key = received.fields.key;
+                    received = Received::refused(message, reason);
+                    received.fields.key = key;
+                }
+                events.push(received);
+            }
+        }
+        Ok(events)
+    }
+
+    async fn events_of_plain(&mut self, message: &Message) -> Result<Vec<Received>, Unavailable> {
         let value = Body::raw(message.payload.clone());
         let content = Content { message, key: Body::default(), value };
         let message = match key_format::decode(self.bridge.config.key_format, message) {
@@ -127,7 +164,9 @@ impl<'a> Decoder<'a> {
         let Content { message, value, .. } = content;
         if self.can_advise
             && !value.is_decoded
-            && let Some(advice) = advice_to_decode(&message.headers, &message.payload)
+            && let Some(advice) = advice_to_unpack(message, self.mapping.binding())
+                .map(str::to_owned)
+                .or_else(|| advice_to_decode(&message.headers, &message.payload))
         {
             let position = &message.position;
             self.bridge.status.set_note(&format!("At {position}, it seems that {advice}."));
@@ -174,7 +213,8 @@ impl<'a> Decoder<'a> {
             match Framed::parse(bytes, header.as_deref()) {
                 // Only a few messages wait for the registry, but all would pay for the size of that future.
                 Ok(framed) => {
-                    let decoded = Box::pin(self.decode_framed(registry, framed)).await?;
+                    let decoded =
+                        Box::pin(self.decode_framed(registry, framed, schema_header)).await?;
                     return Ok(Some(body_of(decoded)));
                 }
                 Err(NotFramed::Missing) => {}
@@ -193,9 +233,16 @@ impl<'a> Decoder<'a> {
         &self,
         registry: &Registry,
         framed: Framed<'_>,
+        schema_header: &str,
     ) -> Result<Decoded, Error> {
         let status = &self.bridge.status;
-        let mut decoding = pin!(registry.decode(framed));
+        let mut decoding = pin!(async {
+            if schema_header == KEY_SCHEMA_HEADER {
+                registry.decode_key(framed).await
+            } else {
+                registry.decode(framed).await
+            }
+        });
         let mut was_silent = false;
         let result = loop {
             if let Ok(result) = timeout(SILENCE_INTERVAL, decoding.as_mut()).await {
@@ -236,7 +283,8 @@ pub(super) fn decoded_bytes(events: &[Received]) -> usize {
 
 fn open_registry(config: &BridgeConfig) -> Result<Option<Registry>, String> {
     let has_registry = !config.registry.url.is_empty();
-    has_registry.then(|| registry::open(&config.registry, options_of(config))).transpose()
+    let topic = (config.connection.scheme() == "kafka").then_some(config.read.as_str());
+    has_registry.then(|| registry::open(&config.registry, topic, options_of(config))).transpose()
 }
 
 const fn options_of(config: &BridgeConfig) -> Options {
@@ -250,4 +298,42 @@ const fn options_of(config: &BridgeConfig) -> Options {
 
 fn body_of(decoded: Decoded) -> Body {
     Body { bytes: decoded.json.into(), is_decoded: true, name: decoded.name }
+}
+
+#[cfg(test)]
+#[cfg(feature = "nats")]
+mod tests {
+    use std::io::Read;
+
+    use flate2::Compression;
+    use flate2::read::GzEncoder;
+
+    use super::*;
+    use crate::nats::NatsReader;
+
+    async fn events(headers: &[(&str, &str)], payload: Vec<u8>) -> Vec<Received> {
+        let config = BridgeConfig { r#type: "a.v1".to_owned(), ..BridgeConfig::default() };
+        let bridge = Bridge::new("in".to_owned(), config);
+        let headers = headers.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
+        let message =
+            Message { headers: headers.collect(), payload: payload.into(), ..Message::default() };
+        Decoder::new::<NatsReader>(&bridge).unwrap().events(&message).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn equal_parts_of_a_batch_get_different_ids() {
+        let headers = [("springBatchFormat", "lengthHeader4"), ("ce-id", "m")];
+        let parts = events(&headers, b"\0\0\0\x017".repeat(2)).await;
+        assert_eq!(parts.iter().map(|part| &part.fields.id).collect::<Vec<_>>(), ["m:1", "m:2"]);
+    }
+
+    #[tokio::test]
+    async fn a_message_that_is_too_large_after_decompression_is_reported_as_it_came() {
+        let mut compressed = Vec::new();
+        let plain = vec![b'1'; 2 * EVENT_BYTES_MAX];
+        GzEncoder::new(&*plain, Compression::fast()).read_to_end(&mut compressed).unwrap();
+        let [refused] =
+            events(&[("Content-Encoding", "gzip")], compressed.clone()).await.try_into().unwrap();
+        assert!(refused.is_refused() && refused.fields.payload == compressed);
+    }
 }

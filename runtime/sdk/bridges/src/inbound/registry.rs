@@ -14,8 +14,13 @@ mod with_client {
     use tidings_registry::{Credentials, Options, Settings};
 
     /// Reads the files that the settings name. It sends no request.
-    pub(crate) fn open(config: &RegistryConfig, options: Options) -> Result<Registry, String> {
+    pub(crate) fn open(
+        config: &RegistryConfig,
+        topic: Option<&str>,
+        options: Options,
+    ) -> Result<Registry, String> {
         let mut settings = Settings::new(config.url.as_str());
+        settings.topic = topic.map(str::to_owned);
         settings.options = options;
         settings.ca_pem = read("ca_file", &config.ca_file)?.map(String::into_bytes);
         if !config.user.is_empty() {
@@ -58,9 +63,17 @@ mod without_client {
         pub(crate) async fn decode(&self, _: Framed<'_>) -> Result<Decoded, Error> {
             match self.0 {}
         }
+
+        pub(crate) async fn decode_key(&self, _: Framed<'_>) -> Result<Decoded, Error> {
+            match self.0 {}
+        }
     }
 
-    pub(crate) fn open(_: &RegistryConfig, _: Options) -> Result<Registry, String> {
+    pub(crate) fn open(
+        _: &RegistryConfig,
+        _: Option<&str>,
+        _: Options,
+    ) -> Result<Registry, String> {
         Err("this program was built without the feature \"registry\"".to_owned())
     }
 }

@@ -253,7 +253,7 @@ impl KafkaWriter {
                 let partition = partition.unsigned_abs();
                 let offset = offset.unsigned_abs();
                 let at = EventPosition { partition, offset: Offset::new(offset) };
-                Ok(Stored { position, at, is_repeated: false })
+                Ok(Stored { position, at, ..Stored::default() })
             }
             Ok(Ok(Err((error, _)))) => {
                 if error.rdkafka_error_code() == Some(Code::MessageSizeTooLarge) {

@@ -355,3 +355,19 @@ fn a_derived_message_ignores_the_attributes_of_a_foreign_input() {
     assert_eq!(event.fields.id, event.position);
     assert_eq!(header_names(&event), ["causationid", "source"]);
 }
+
+#[test]
+fn a_bridge_with_a_type_gives_a_version_to_the_types_of_other_programs() {
+    let copying = config(MessageFormat::Plain);
+    let typed = BridgeConfig { r#type: "other".to_owned(), ..copying.clone() };
+    let of_property = Message { kind: Some("order.placed".to_owned()), ..message("k", "1", &[]) };
+    for (message, copied, converted) in [
+        (of_property, "order.placed", "order.placed.v1"),
+        (message("k", "1", &[("ce_type", "shop.Invoice")]), "shop.Invoice", "shop.Invoice.v1"),
+        (message("k", "1", &[("ce-type", "order.paid.v2")]), "order.paid.v2", "order.paid.v2"),
+        (message("k", "1", &[]), "shop.v1", "other"),
+    ] {
+        let kinds = [&copying, &typed].map(|config| only(config, message.clone()).fields.kind);
+        assert_eq!(kinds, [copied, converted]);
+    }
+}

@@ -26,6 +26,7 @@ use tracing::{debug, warn};
 use super::REQUEST_TIMEOUT;
 use crate::broker::{Bridge, BrokerError};
 
+const VERSION_MIN: (u32, u32) = (2, 14);
 /// How often the client pings its server. The client leaves a server that has been silent for three intervals. Its
 /// default interval is a minute.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
@@ -54,12 +55,31 @@ pub(super) fn is_forbidden(server_error: &str) -> bool {
 #[derive(Clone)]
 pub(super) struct Connection {
     pub(super) context: Context,
+    /// A second socket for the messages of consumers, so that no request waits behind them.
+    bulk: Option<Client>,
     pub(super) incidents: Arc<Incidents>,
-    /// The task that watches the server. The task ends when the last clone is dropped.
+    /// The tasks that watch the servers. They end when the last clone is dropped.
     _watchdog: Arc<JoinSet<()>>,
 }
 
 impl Connection {
+    fn new(client: Client, bulk: Option<Client>, incidents: Arc<Incidents>) -> Self {
+        let mut watchdog = JoinSet::new();
+        for client in bulk.iter().chain([&client]) {
+            if client.server_info().cluster.is_some() {
+                watchdog.spawn(leave_isolated_servers(client.clone(), Arc::clone(&incidents)));
+            }
+        }
+        let context =
+            jetstream::context::ContextBuilder::new().timeout(REQUEST_TIMEOUT).build(client);
+        Self { context, bulk, incidents, _watchdog: Arc::new(watchdog) }
+    }
+
+    /// The client that receives the messages of consumers.
+    pub(super) fn bulk_client(&self) -> Client {
+        self.bulk.clone().unwrap_or_else(|| self.context.client())
+    }
+
     /// Notes that the server knew no receiver for a request to a stream or a consumer. If that lasts, another server of
     /// the cluster may know one.
     pub(super) async fn note_no_responders(&self) {
@@ -69,8 +89,10 @@ impl Connection {
             return;
         }
         warn!(server = info.server_name, "the NATS server finds no responders; connecting again");
-        if let Err(error) = client.force_reconnect().await {
-            debug!(%error, "the connection is closed already");
+        for client in self.bulk.iter().chain([&client]) {
+            if let Err(error) = client.force_reconnect().await {
+                debug!(%error, "the connection is closed already");
+            }
         }
     }
 }
@@ -146,7 +168,20 @@ impl Incidents {
 
 pub(super) async fn connect(bridge: &Bridge) -> Result<Connection, BrokerError> {
     let incidents = Arc::<Incidents>::default();
-    let recorded = Arc::clone(&incidents);
+    Ok(Connection::new(open_client(bridge, &incidents).await?, None, incidents))
+}
+
+/// A connection with a [second socket](Connection::bulk_client).
+pub(super) async fn connect_for_reading(bridge: &Bridge) -> Result<Connection, BrokerError> {
+    let incidents = Arc::<Incidents>::default();
+    let client = Box::pin(open_client(bridge, &incidents)).await?;
+    check_version(&client.server_info().version)?;
+    let bulk = Box::pin(open_client(bridge, &incidents)).await?;
+    Ok(Connection::new(client, Some(bulk), incidents))
+}
+
+async fn open_client(bridge: &Bridge, incidents: &Arc<Incidents>) -> Result<Client, BrokerError> {
+    let recorded = Arc::clone(incidents);
     let on_event = move |event| {
         recorded.record(&event);
         std::future::ready(())
@@ -172,13 +207,19 @@ pub(super) async fn connect(bridge: &Bridge) -> Result<Connection, BrokerError> 
         options = options.add_root_certificates(ca_file.clone());
     }
     let servers: Vec<&str> = url.split(',').map(str::trim).collect();
-    let client = options.connect(servers).await.map_err(unreachable)?;
-    let mut watchdog = JoinSet::new();
-    if client.server_info().cluster.is_some() {
-        watchdog.spawn(leave_isolated_servers(client.clone(), Arc::clone(&incidents)));
+    options.connect(servers).await.map_err(unreachable)
+}
+
+/// An older server does not answer the request that resets a consumer.
+fn check_version(version: &str) -> Result<(), BrokerError> {
+    let (major, minor) = VERSION_MIN;
+    let mut numbers = version.split(['.', '-']).map_while(|number| number.parse().ok());
+    match numbers.next().zip(numbers.next()) {
+        Some(found) if found < VERSION_MIN => Err(unreachable(format!(
+            "the server runs NATS {version}, but tidings needs {major}.{minor} or newer"
+        ))),
+        _ => Ok(()),
     }
-    let context = jetstream::context::ContextBuilder::new().timeout(REQUEST_TIMEOUT).build(client);
-    Ok(Connection { context, incidents, _watchdog: Arc::new(watchdog) })
 }
 
 /// Makes the client choose a server again whenever its server no longer reaches the leader of the cluster.
@@ -222,6 +263,15 @@ fn is_about_probe(server_error: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_server_that_is_too_old_is_named() {
+        let reason = check_version("2.12.8").unwrap_err().to_string();
+        assert!(reason.contains("2.12.8") && reason.contains("2.14"), "{reason}");
+        for version in ["2.14.0-RC.1", "2.100.0", "3.0.0", "unknown"] {
+            assert_eq!(check_version(version), Ok(()));
+        }
+    }
 
     /// Neither one election nor two elections far apart may cost a connection.
     #[test]

@@ -18,7 +18,7 @@ use tidings_types::offset::Offset;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
-use super::connection::{Connection, connect, unreachable};
+use super::connection::{Connection, connect, connect_for_reading, unreachable};
 use super::settings::replicas_warning;
 use super::streams::{
     count_partitions, create_stream, find_stream, stream_error, stream_of, subjects_of,
@@ -54,7 +54,7 @@ impl Rebalancing for NatsReader {
 
     async fn run(copier: Copier<Self>) -> Result<(), BrokerError> {
         let bridge = &copier.feed.bridge;
-        let connection = connect(bridge).await?;
+        let connection = connect_for_reading(bridge).await?;
         let topic = &bridge.config.read;
         let stream = create_stream(&connection.context, topic, bridge).await;
         let stream = stream.map_err(|error| connection.incidents.explain(error))?;
@@ -162,8 +162,9 @@ async fn hold_again(
     let feed = &copier.feed;
     let mut backoff = Backoff::new();
     while feed.is_wanted() {
-        let held =
-            hold(copier, connection.clone(), partition, n_partitions, backoff.has_failed()).await;
+        let holding =
+            hold(copier, connection.clone(), partition, n_partitions, backoff.has_failed());
+        let held = Box::pin(holding).await;
         feed.partitions().lose(partition.into());
         match held {
             Ok(()) => {
@@ -209,6 +210,7 @@ async fn hold(
         pin_timeout: PIN_TIMEOUT,
         is_out_of_order: true,
         unacked_max: OPEN_EVENTS_MAX,
+        n_readers: n_partitions.into(),
     };
     let mut reader = NatsReader::open(&feed.bridge, connection, source, None, has_failed).await?;
     // Only the server can stop the flow, because a reader that sends no requests loses its pin. It counts

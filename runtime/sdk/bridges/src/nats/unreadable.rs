@@ -4,6 +4,8 @@
 //! connection that brought nothing, the next messages are read one by one, in a way that leaves their headers to
 //! the bridge.
 
+use std::iter::once;
+
 use async_nats::HeaderName;
 use async_nats::jetstream::{Context, ErrorCode};
 use base64::Engine;
@@ -13,11 +15,14 @@ use serde_json::{Value, json};
 use tidings_config::quantity::parse_time_ms;
 
 use super::connection::unreachable;
-use super::{PULL_BYTES, PULL_MESSAGES, Source, new_message};
+use super::{PULL_MESSAGES, Source, new_message};
 use crate::broker::BrokerError;
 use crate::message::Message;
 
 const REQUESTS_MAX: usize = 100;
+/// The bytes that are on their way at a time, as far as the last message predicts them. That shortens the search among
+/// large messages, but those before an unreadable one arrive as usual, so the bridge comes close enough to it.
+const REQUESTED_BYTES_MAX: usize = 256 << 10;
 
 /// The messages after `floor` up to the first message that the client cannot parse, each with its
 /// sequence. Empty if there is no such message among the messages that the client requests
@@ -29,28 +34,24 @@ pub(super) async fn read_unreadable(
 ) -> Result<Vec<(Message, u64)>, BrokerError> {
     let Source { stream, subjects, .. } = source;
     let mut read = Vec::new();
-    let mut n_bytes = 0;
     let mut next = floor + 1;
     let subjects = subjects.as_deref().unwrap_or(">");
     let is_wanted = |subject: &str| subject.starts_with(subjects.trim_end_matches('>'));
     for _ in 0..PULL_MESSAGES / REQUESTS_MAX {
         // Any number of messages before it can be deleted, or belong to other partitions.
         let first = get(context, stream, json!({ "seq": next, "next_by_subj": subjects })).await?;
-        let Some((_, start)) = first else { break };
-        next = start + REQUESTS_MAX as u64;
+        let Some(first @ (_, start)) = first else { break };
+        let n_requests = (REQUESTED_BYTES_MAX / first.0.payload.len().max(1)).min(REQUESTS_MAX);
+        next = start + 1 + n_requests as u64;
         let requests =
-            (start..next).map(|sequence| get(context, stream, json!({ "seq": sequence })));
-        let found = try_join_all(requests).await?.into_iter().flatten();
+            (start + 1..next).map(|sequence| get(context, stream, json!({ "seq": sequence })));
+        let found = once(first).chain(try_join_all(requests).await?.into_iter().flatten());
         for (message, sequence) in found.filter(|(message, _)| is_wanted(&message.key)) {
-            n_bytes += message.payload.len();
             let is_last = message.error.is_some();
             read.push((message, sequence));
             if is_last {
                 return Ok(read);
             }
-        }
-        if n_bytes > PULL_BYTES {
-            break;
         }
     }
     Ok(Vec::new())

@@ -297,7 +297,7 @@ fn unanswered(server_error: String) -> BrokerError {
 
 fn stored_at(stream: &str, partition: u32, sequence: u64) -> Stored {
     let at = EventPosition { partition, offset: Offset::new(sequence) };
-    Stored { position: Some(format!("nats:{stream}:{sequence}")), at, is_repeated: false }
+    Stored { position: Some(format!("nats:{stream}:{sequence}")), at, ..Stored::default() }
 }
 
 /// Checks that the stream of a subject allows atomic batches. Without this check, each batch would be refused, and its

@@ -12,6 +12,17 @@ use crate::broker::{BrokerError, Stored};
 /// parts, all of them count as returned.
 pub(super) type Identity = [Option<String>; 4];
 
+/// The reason for a nack.
+pub(super) const FULL: &str =
+    "a queue is full, or does not take it now; each retry gives any other queue a copy";
+
+/// What becomes of a message that no queue is bound to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Unroutable {
+    Retry,
+    Skip,
+}
+
 /// The broker's ack or nack for one message.
 pub(super) struct Confirm {
     pub(super) sent: Identity,
@@ -23,6 +34,7 @@ pub(super) struct Confirm {
 /// A result for each of the messages that were in flight together.
 pub(super) fn results(
     confirms: Vec<Result<Confirm, BrokerError>>,
+    unroutable: Unroutable,
 ) -> Vec<Result<Stored, BrokerError>> {
     let returned: BTreeMap<_, _> =
         confirms.iter().flatten().filter_map(|confirm| confirm.returned.clone()).collect();
@@ -34,10 +46,15 @@ pub(super) fn results(
     let result = |confirm: Result<Confirm, BrokerError>| {
         let Confirm { sent, is_ack, .. } = confirm?;
         if !is_ack {
-            return Err(BrokerError::Retryable("the queue does not take it now".to_owned()));
+            return Err(BrokerError::Retryable(FULL.to_owned()));
         }
         if let Some(reason) = returned.get(&sent) {
-            return Err(BrokerError::Retryable(format!("no queue takes it: {reason}")));
+            return match unroutable {
+                Unroutable::Skip => Ok(Stored { is_skipped: true, ..Stored::default() }),
+                Unroutable::Retry => Err(BrokerError::Retryable(format!(
+                    "no queue takes it, so bind one, or set routing_key or skip_unroutable: {reason}"
+                ))),
+            };
         }
         // The broker does not say where it has stored a message.
         interruption.clone().map_or(Ok(Stored::default()), Err)
@@ -56,7 +73,7 @@ mod tests {
     }
 
     fn stored(confirms: [Result<Confirm, BrokerError>; 3]) -> Vec<bool> {
-        results(confirms.into()).iter().map(Result::is_ok).collect()
+        results(confirms.into(), Unroutable::Retry).iter().map(Result::is_ok).collect()
     }
 
     #[test]

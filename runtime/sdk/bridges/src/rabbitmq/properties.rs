@@ -14,6 +14,7 @@ use tidings_config::quantity::TIME_MS_MAX;
 
 use super::values;
 use crate::backoff::wall_ms;
+use crate::extra_headers::foreign_type;
 use crate::lineage::{CHECKSUM, Lineage, Wire};
 use crate::marks::AMQP_HEADER_TYPES;
 use crate::message::Message;
@@ -37,10 +38,11 @@ const TEXT_PROPERTIES: [TextProperty; 8] = [
     ("amqp-correlation-id", BasicProperties::correlation_id, BasicProperties::with_correlation_id),
     ("amqp-reply-to", BasicProperties::reply_to, BasicProperties::with_reply_to),
     ("amqp-expiration", BasicProperties::expiration, BasicProperties::with_expiration),
-    ("amqp-type", BasicProperties::kind, BasicProperties::with_type),
+    (TYPE, BasicProperties::kind, BasicProperties::with_type),
     ("amqp-app-id", BasicProperties::app_id, BasicProperties::with_app_id),
     ("amqp-cluster-id", BasicProperties::cluster_id, BasicProperties::with_cluster_id),
 ];
+const TYPE: &str = "amqp-type";
 const PRIORITY: &str = "amqp-priority";
 const TIMESTAMP: &str = "amqp-timestamp";
 /// The header for the property `user_id`. It stays a header on the way out, because the broker refuses any user but the
@@ -73,6 +75,11 @@ pub(super) fn to_message(delivery: Delivery, position: String) -> Message {
     let time_ms = properties.timestamp().and_then(timestamp_ms);
     let wire = Wire { address: delivery.routing_key.as_str(), key: b"", payload: &delivery.data };
     let lineage = Lineage::of(&headers, wire);
+    // The writer fills this property by itself, so the event needs no header for it.
+    if lineage == Lineage::Original && text(properties.kind()) == text_header(properties, "ce-type")
+    {
+        headers.retain(|(name, _)| name != TYPE);
+    }
     Message {
         position,
         lineage,
@@ -127,17 +134,42 @@ pub(super) fn text_header(properties: &BasicProperties, name: &str) -> Option<St
     Some(values::to_text(properties.headers().as_ref()?.inner().get(name)?).0)
 }
 
-/// The routing key with which the message came, or else the start of the key. The whole key is an
-/// attribute.
-pub(super) fn routing_key_of(message: &Message) -> ShortString {
-    let key = BINDING.key_header.and_then(|name| message.header(name)).unwrap_or(&message.key);
-    ShortString::truncated(key.replace('\0', "%00"))
+/// How a bridge chooses the routing key of a message.
+pub(super) enum RoutingKey {
+    /// The routing key with which the message came, or else its key.
+    Original,
+    Fixed(String),
+    /// A text in which `{type}` and `{key}` stand for those of the event.
+    Template(String),
+}
+
+impl RoutingKey {
+    /// A long key is cut short. The whole key is an attribute.
+    pub(super) fn of(&self, message: &Message) -> ShortString {
+        let key = match self {
+            Self::Original => {
+                BINDING.key_header.and_then(|name| message.header(name)).unwrap_or(&message.key)
+            }
+            Self::Fixed(key) => key,
+            Self::Template(template) => {
+                let kind = foreign_type(message.kind.as_deref().unwrap_or_default());
+                // In one pass, because a key or a type may itself look like a placeholder.
+                let parts = template.split("{key}").map(|part| part.replace("{type}", kind));
+                &parts.collect::<Vec<_>>().join(&message.key)
+            }
+        };
+        ShortString::truncated(key.replace('\0', "%00"))
+    }
 }
 
 /// The properties of a message. Fails with the reason if the broker cannot take them. They must fit into one frame of
 /// `frame_max` bytes; 0 means that there is no limit. A header whose value does not suit its property or its type stays
 /// text.
-pub(super) fn properties_of(message: &Message, frame_max: u32) -> Result<BasicProperties, String> {
+pub(super) fn properties_of(
+    message: &Message,
+    routing_key: &ShortString,
+    frame_max: u32,
+) -> Result<BasicProperties, String> {
     let mut properties = BasicProperties::default().with_delivery_mode(PERSISTENT);
     let mut n_bytes = FRAME_FIXED_BYTES;
     let short = |text: &str| ShortString::try_new(text).ok().filter(|_| !text.contains('\0'));
@@ -171,7 +203,12 @@ pub(super) fn properties_of(message: &Message, frame_max: u32) -> Result<BasicPr
             );
         }
     }
-    let routing_key = routing_key_of(message);
+    if properties.kind().is_none()
+        && let Some(kind) = message.kind.as_deref().and_then(short)
+    {
+        n_bytes += kind.len();
+        properties = properties.with_type(kind);
+    }
     let wire = Wire { address: routing_key.as_str(), key: b"", payload: &message.payload };
     let checksum = message.checksum(wire, id.unwrap_or_default());
     table.insert(CHECKSUM.into(), AMQPValue::LongString(checksum.as_str().into()));
@@ -222,14 +259,28 @@ mod tests {
             payload: vec![1, 2].into(),
             ..Message::default()
         };
-        let key = routing_key_of(&message);
+        let key = RoutingKey::Original.of(&message);
         assert!(key.len() <= 255 && !key.as_str().contains('\0'));
-        let mut read = delivered(key.as_str(), properties_of(&message, 0).unwrap());
+        let mut read = delivered(key.as_str(), properties_of(&message, &key, 0).unwrap());
         assert_eq!(read.lineage, Lineage::Original);
         read.headers.retain(|(name, _)| name != CHECKSUM);
         read.headers.sort_unstable();
         assert_eq!((read.id, read.headers), (message.id, message.headers));
         assert_eq!(read.payload, message.payload);
+    }
+
+    #[test]
+    fn a_template_takes_the_type_without_its_first_version_and_the_key_as_they_are() {
+        let message = Message {
+            kind: Some("order.placed.v1".to_owned()),
+            key: "{type}".to_owned(),
+            headers: vec![("amqp-routing-key".to_owned(), "other".to_owned())],
+            ..Message::default()
+        };
+        let key = RoutingKey::Template("eu.{type}.{key}".to_owned()).of(&message);
+        assert_eq!(key.as_str(), "eu.order.placed.{type}");
+        let kind = properties_of(&message, &key, 0).unwrap().kind().clone();
+        assert_eq!(kind, Some("order.placed.v1".into()));
     }
 
     #[test]
@@ -323,8 +374,8 @@ mod tests {
             }
             let mut came = BasicProperties::default().with_delivery_mode(PERSISTENT);
             came = came.with_message_id(id.into()).with_priority(priority).with_timestamp(timestamp);
-            // The content type is one of the attributes that a message can gain.
-            came = came.with_content_type("image/png".into());
+            // A message can gain these two.
+            came = came.with_content_type("image/png".into()).with_type("a".into());
             for ((.., set), text) in TEXT_PROPERTIES.into_iter().zip(texts) {
                 if let Some(text) = text {
                     came = set(came, text.into());
@@ -333,14 +384,15 @@ mod tests {
             let came = came.with_headers(table.clone());
 
             let message = pass(&delivered(&key, came.clone()), &BINDING);
-            let left = properties_of(&message, 0).unwrap();
+            let routing_key = RoutingKey::Original.of(&message);
+            let left = properties_of(&message, &routing_key, 0).unwrap();
             let mut headers = left.headers().clone().unwrap().inner().clone();
             headers.retain(|name, _| {
                 let is_added = BINDING.attribute(name.as_str()).is_some() || [crate::message::TOPIC, CHECKSUM].contains(&name.as_str());
                 table.contains_key(name.as_str()) || !is_added
             });
             prop_assert_eq!(left.with_headers(headers.into()), came);
-            prop_assert_eq!(routing_key_of(&message).to_string(), key);
+            prop_assert_eq!(routing_key.to_string(), key);
         }
     }
 }

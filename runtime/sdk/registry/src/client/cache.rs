@@ -2,9 +2,10 @@
 //!
 //! The schema of an id never changes, so it does not expire. A failure does, because the schema may be registered later.
 
-use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use lru::LruCache;
 
 use crate::error::Undecodable;
 use crate::frame::SchemaId;
@@ -18,11 +19,17 @@ const ENTRY_BYTES: usize = 512;
 /// The answer of the registry for one id.
 pub(super) type Answer = Result<Arc<Schema>, Undecodable>;
 
+/// The keys and the values of a topic may have their schemas in different contexts, where one id means two things.
+pub(super) type SchemaKey = (SchemaId, Part);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Part {
+    Key,
+    Value,
+}
+
 pub(super) struct Cache {
-    entries: HashMap<SchemaId, CacheEntry>,
-    /// The ids by the number of their last use.
-    by_use: BTreeMap<u64, SchemaId>,
-    n_uses: u64,
+    entries: LruCache<SchemaKey, CacheEntry>,
     n_bytes: usize,
     bytes_max: usize,
 }
@@ -30,54 +37,37 @@ pub(super) struct Cache {
 struct CacheEntry {
     answer: Answer,
     fetched_at: Instant,
-    last_use: u64,
     n_bytes: usize,
 }
 
 impl Cache {
     pub(super) fn new(bytes_max: usize) -> Self {
-        Self { entries: HashMap::new(), by_use: BTreeMap::new(), n_uses: 0, n_bytes: 0, bytes_max }
+        Self { entries: LruCache::unbounded(), n_bytes: 0, bytes_max }
     }
 
     /// Only a failure needs the time, so the clock is not read for each record.
-    pub(super) fn get(&mut self, id: SchemaId, now: impl FnOnce() -> Instant) -> Option<Answer> {
-        let entry = self.entries.get_mut(&id)?;
+    pub(super) fn get(&mut self, key: SchemaKey, now: impl FnOnce() -> Instant) -> Option<Answer> {
+        let entry = self.entries.get(&key)?;
         if entry.answer.is_err() && now() >= entry.fetched_at + FAILURE_LIFETIME {
             return None;
-        }
-        if entry.last_use < self.n_uses {
-            self.n_uses += 1;
-            self.by_use.remove(&entry.last_use);
-            self.by_use.insert(self.n_uses, id);
-            entry.last_use = self.n_uses;
         }
         Some(entry.answer.clone())
     }
 
     /// The newest entry stays even if it alone exceeds the bound. Otherwise each of its records would fetch it again.
-    pub(super) fn insert(&mut self, id: SchemaId, answer: Answer, now: Instant) {
-        self.remove(id);
+    pub(super) fn insert(&mut self, key: SchemaKey, answer: Answer, now: Instant) {
+        self.n_bytes -= self.entries.pop(&key).map_or(0, |replaced| replaced.n_bytes);
         let n_bytes = match &answer {
             Ok(schema) => ENTRY_BYTES + schema.n_memory_bytes(),
             Err(failure) => ENTRY_BYTES + failure.reason.len(),
         };
         while self.n_bytes + n_bytes > self.bytes_max
-            && let Some((_, &oldest)) = self.by_use.first_key_value()
+            && let Some((_, oldest)) = self.entries.pop_lru()
         {
-            self.remove(oldest);
+            self.n_bytes -= oldest.n_bytes;
         }
-        self.n_uses += 1;
         self.n_bytes += n_bytes;
-        self.by_use.insert(self.n_uses, id);
-        self.entries
-            .insert(id, CacheEntry { answer, fetched_at: now, last_use: self.n_uses, n_bytes });
-    }
-
-    fn remove(&mut self, id: SchemaId) {
-        if let Some(entry) = self.entries.remove(&id) {
-            self.by_use.remove(&entry.last_use);
-            self.n_bytes -= entry.n_bytes;
-        }
+        self.entries.put(key, CacheEntry { answer, fetched_at: now, n_bytes });
     }
 }
 
@@ -87,7 +77,7 @@ mod tests {
     use crate::decoded::Format;
     use crate::source::Source;
 
-    fn schema(id: SchemaId) -> Answer {
+    fn schema((id, _): SchemaKey) -> Answer {
         let source = Source { format: Format::JsonSchema, text: "{}".into(), imports: Vec::new() };
         Schema::compile(id, &source).map(Arc::new)
     }
@@ -95,7 +85,7 @@ mod tests {
     #[test]
     fn the_schema_that_was_used_least_recently_makes_room() {
         let now = Instant::now();
-        let [first, second, third] = [1, 2, 3].map(SchemaId::Number);
+        let [first, second, third] = [1, 2, 3].map(|id| (SchemaId::Number(id), Part::Value));
         let mut cache = Cache::new(2 * ENTRY_BYTES);
         cache.insert(first, schema(first), now);
         cache.insert(second, schema(second), now);
@@ -109,8 +99,8 @@ mod tests {
     #[test]
     fn only_a_failure_expires() {
         let now = Instant::now();
-        let [known, unknown] = [1, 2].map(SchemaId::Number);
-        let failure = Undecodable { format: None, id: Some(unknown), reason: String::new() };
+        let [known, unknown] = [1, 2].map(|id| (SchemaId::Number(id), Part::Value));
+        let failure = Undecodable { format: None, id: Some(unknown.0), reason: String::new() };
         let mut cache = Cache::new(usize::MAX);
         cache.insert(known, schema(known), now);
         cache.insert(unknown, Err(failure), now);

@@ -20,6 +20,25 @@ struct Document {
     schema: String,
     schema_type: Option<String>,
     references: Option<Vec<Reference>>,
+    /// Outside the default context, it has the form `:.CONTEXT:NAME`.
+    subject: Option<String>,
+}
+
+impl Document {
+    /// A reference that names no context means the context of this schema.
+    fn qualified_references(&self) -> Vec<Reference> {
+        let context =
+            self.subject.as_deref().and_then(|subject| subject.strip_prefix(":.")?.split_once(':'));
+        let mut references = self.references.clone().unwrap_or_default();
+        if let Some((context, _)) = context {
+            for reference in
+                references.iter_mut().filter(|reference| !reference.subject.starts_with(":."))
+            {
+                reference.subject = format!(":.{context}:{}", reference.subject);
+            }
+        }
+        references
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Deserialize)]
@@ -37,7 +56,11 @@ enum Step {
 }
 
 /// Returns `None` if the registry has no schema with this id.
-pub(super) async fn source(http: &Http, id: SchemaId) -> Result<Option<Source>, Error> {
+pub(super) async fn source(
+    http: &Http,
+    id: SchemaId,
+    subject: Option<&str>,
+) -> Result<Option<Source>, Error> {
     let url = match id {
         // The ids of registries are signed. An error about the request must not make one record stop all others.
         SchemaId::Number(number) if i32::try_from(number).is_err() => return Ok(None),
@@ -45,7 +68,17 @@ pub(super) async fn source(http: &Http, id: SchemaId) -> Result<Option<Source>, 
         SchemaId::Guid(guid) => http.url(&["schemas", "guids", &guid.to_string()]),
     };
     let undecodable = |format, reason| Undecodable { format, id: Some(id), reason };
-    let document: Document = match http.get(url).await? {
+    let mut found = Found::No;
+    if let (Some(subject), SchemaId::Number(_)) = (subject, id) {
+        let mut in_context = url.clone();
+        in_context.query_pairs_mut().append_pair("subject", subject);
+        found = http.get_if_allowed(in_context).await?;
+    }
+    // A producer may name its subjects in another way, and some registries then deny the id.
+    if matches!(found, Found::No) {
+        found = http.get(url).await?;
+    }
+    let document: Document = match found {
         Found::Yes(document) => document,
         Found::No => return Ok(None),
         Found::TooLarge => return Err(undecodable(None, too_large()).into()),
@@ -59,9 +92,10 @@ pub(super) async fn source(http: &Http, id: SchemaId) -> Result<Option<Source>, 
         }
     };
     // JSON can be read without its schema.
-    let references = document.references.filter(|_| format != Format::JsonSchema);
+    let references =
+        if format == Format::JsonSchema { Vec::new() } else { document.qualified_references() };
     let refuse = |reason| undecodable(Some(format), reason).into();
-    let imports = imports(http, references.unwrap_or_default(), refuse).await?;
+    let imports = imports(http, references, refuse).await?;
     Ok(Some(Source { format, text: document.schema, imports }))
 }
 
@@ -99,7 +133,7 @@ async fn imports(
             }
             Found::TooLarge => return Err(refuse(too_large())),
         };
-        let references = document.references.unwrap_or_default();
+        let references = document.qualified_references();
         if fetched.len() > REFERENCES_MAX || references.len() > REFERENCES_MAX {
             return Err(refuse(format!("its schema has more than {REFERENCES_MAX} references")));
         }

@@ -76,7 +76,24 @@ impl Http {
     }
 
     pub(super) async fn get<T: DeserializeOwned>(&self, url: Url) -> Result<Found<T>, Unavailable> {
-        let response = self.send(url).await?;
+        self.found(self.send(url).await?).await
+    }
+
+    /// As [`Self::get`], but a resource that these credentials may not read counts as missing.
+    pub(super) async fn get_if_allowed<T: DeserializeOwned>(
+        &self,
+        url: Url,
+    ) -> Result<Found<T>, Unavailable> {
+        match self.send(url).await? {
+            Response { status: StatusCode::FORBIDDEN, .. } => Ok(Found::No),
+            response => self.found(response).await,
+        }
+    }
+
+    async fn found<T: DeserializeOwned>(
+        &self,
+        response: Response,
+    ) -> Result<Found<T>, Unavailable> {
         match response.status {
             StatusCode::OK if response.body.is_none() => Ok(Found::TooLarge),
             StatusCode::NOT_FOUND => {

@@ -11,6 +11,9 @@ pub struct Settings {
     /// in it are sent as basic authentication, in place of `credentials`.
     pub url: String,
     pub credentials: Option<Credentials>,
+    /// The Kafka topic of the records. An id is unique only within a context of the registry, which the topic's subject
+    /// selects.
+    pub topic: Option<String>,
     /// The certificate authorities to trust, as PEM. `None` stands for those of the system.
     pub ca_pem: Option<Vec<u8>>,
     /// The deadline of one request. The default is 10 s.
@@ -33,6 +36,7 @@ impl Settings {
         Self {
             url: url.into(),
             credentials: None,
+            topic: None,
             ca_pem: None,
             timeout: Duration::from_secs(10),
             cache_bytes_max: 64 << 20,

@@ -53,6 +53,35 @@ async fn an_outage_between_a_schema_and_its_reference_waits() {
 }
 
 #[tokio::test]
+async fn the_subjects_of_the_topic_select_the_context_of_an_id() {
+    let server = server();
+    let settings = Settings { topic: Some("orders".to_owned()), ..Settings::new(&server.url) };
+    let registry = Registry::new(settings).unwrap();
+    let record = || Framed::parse(&[0, 0, 0, 0, 1, 1], None).unwrap();
+    server.answer_next(200, &json!({ "schema": r#""boolean""# }).to_string());
+    assert_eq!(registry.decode(record()).await.unwrap().json, b"true");
+    // The producer of the keys names its subjects in another way.
+    server.answer_next(404, NOT_FOUND);
+    assert_eq!(registry.decode_key(record()).await.unwrap().json, b"-1");
+
+    let requests = server.requests();
+    let paths = requests.iter().map(|request| request.split(' ').nth(1).unwrap());
+    let queries: Vec<_> = paths.filter_map(|path| path.strip_prefix("/schemas/ids/1")).collect();
+    assert_eq!(queries, ["?subject=orders-value", "?subject=orders-key", ""]);
+}
+
+#[tokio::test]
+async fn a_reference_stays_in_the_context_of_its_schema() {
+    let server = server();
+    let reference = json!({ "name": "A", "subject": "a", "version": 1 });
+    let schema = json!({ "schema": r#""int""#, "subject": ":.eu:b", "references": [reference] });
+    server.answer_next(200, &schema.to_string());
+    server.answer_next(200, &json!({ "schema": r#""int""# }).to_string());
+    decode(&server.registry(), 2, &[14]).await.unwrap();
+    assert!(server.requests()[1].starts_with("GET /subjects/:.eu:a/versions/1"));
+}
+
+#[tokio::test]
 async fn a_wrong_path_in_the_url_waits() {
     let registry = Registry::new(Settings::new(server().url + "/apis/ccompat/v0/")).unwrap();
     assert!(reason_to_wait(&registry, 1).await.ends_with("check the path of its URL"));

@@ -1,0 +1,231 @@
+//! Pulls the messages of a pinned consumer, with one request at a time.
+//!
+//! The client's own stream of messages asks for a fixed amount, and renews the pin only after half of that has arrived.
+//! One request at a time also lets the server's count of waiting requests stand for the number of readers.
+
+use std::mem;
+use std::time::Duration;
+
+use async_nats::jetstream::consumer::PullConsumer;
+use async_nats::{HeaderValue, Message, StatusCode, Subject, Subscriber};
+use futures_util::{FutureExt, StreamExt};
+use serde_json::{Value, json};
+use tokio::time::{Instant, timeout_at};
+
+use super::connection::{Connection, unreachable};
+use super::window::Window;
+use super::{BATCH_MESSAGES, PIN, PRIORITY_GROUP, PULL_MESSAGES, PULL_TIMEOUT};
+use crate::broker::BrokerError;
+
+/// The time after which a request has ended at the server, although its messages may still be on their way.
+const RENEW_AFTER: Duration = PULL_TIMEOUT.saturating_add(Duration::from_millis(100));
+/// The silence after which a request counts as lost, as when the consumer's server has died.
+const LOST_AFTER: Duration = PULL_TIMEOUT.saturating_add(Duration::from_secs(5));
+
+pub(super) struct Pulls {
+    connection: Connection,
+    subject: Subject,
+    /// The statuses of a request come to this subject with the request's number appended.
+    inbox: String,
+    subscriber: Subscriber,
+    window: Window,
+    /// The limits of the server for one request.
+    messages_max: usize,
+    bytes_max: usize,
+    pin: Option<String>,
+    n_requests: u64,
+    request: Option<Request>,
+    /// The requests that have ended because the server had nothing more to send.
+    n_expired: u64,
+    arrived: Vec<Message>,
+}
+
+/// The open request, and what it can still bring.
+struct Request {
+    reply: String,
+    n_messages: usize,
+    n_bytes: usize,
+    is_empty: bool,
+    sent_at: Instant,
+    renew_at: Instant,
+    lost_at: Instant,
+}
+
+/// The bytes of a request that a message has used. The server counts them before it adds the pin, and ends a request
+/// without a status if they reach exactly its limit.
+fn charged_bytes(message: &Message) -> usize {
+    let Some(headers) = &message.headers else { return message.length };
+    let Some(pin) = headers.get_last(PIN) else { return message.length };
+    let pin_bytes = PIN.len() + ": \r\n".len() + pin.as_str().len();
+    let frame_bytes = if headers.len() == 1 { "NATS/1.0\r\n\r\n".len() } else { 0 };
+    message.length.saturating_sub(pin_bytes + frame_bytes)
+}
+
+impl Pulls {
+    /// `n_readers` share the connection.
+    pub(super) async fn open(
+        connection: &Connection,
+        consumer: &PullConsumer,
+        n_readers: usize,
+    ) -> Result<Self, BrokerError> {
+        let info = consumer.cached_info();
+        let client = connection.bulk_client();
+        let inbox = client.new_inbox();
+        let subscriber = client.subscribe(format!("{inbox}.*")).await.map_err(unreachable)?;
+        // Zero means no limit.
+        let limit = |limit: i64| match usize::try_from(limit) {
+            Ok(limit @ 1..) => limit,
+            _ => usize::MAX,
+        };
+        Ok(Self {
+            connection: connection.clone(),
+            subject: format!("$JS.API.CONSUMER.MSG.NEXT.{}.{}", info.stream_name, info.name).into(),
+            inbox,
+            subscriber,
+            window: Window::new(n_readers),
+            messages_max: limit(info.config.max_batch).min(PULL_MESSAGES),
+            bytes_max: limit(info.config.max_bytes),
+            pin: None,
+            n_requests: 0,
+            request: None,
+            n_expired: 0,
+            arrived: Vec::new(),
+        })
+    }
+
+    /// Once this has grown, all messages that the server had sent before have arrived.
+    pub(super) const fn n_expired(&self) -> u64 {
+        self.n_expired
+    }
+
+    /// Waits for a message, and returns all that have arrived. Dropping the future loses none.
+    pub(super) async fn next(&mut self) -> Result<Vec<Message>, BrokerError> {
+        loop {
+            while self.request.is_some()
+                && self.arrived.len() < BATCH_MESSAGES
+                && let Some(message) = self.subscriber.next().now_or_never()
+            {
+                self.take(message).await?;
+            }
+            // Before the batch is stored, so that the link is busy meanwhile.
+            let renew_at = self.keep_asking().await?;
+            if !self.arrived.is_empty() {
+                return Ok(mem::take(&mut self.arrived));
+            }
+            if let Ok(message) = timeout_at(renew_at, self.subscriber.next()).await {
+                self.take(message).await?;
+            }
+        }
+    }
+
+    /// Sends a request if none is open, or else renews the pin if that is due. Returns when it is due next.
+    async fn keep_asking(&mut self) -> Result<Instant, BrokerError> {
+        let now = Instant::now();
+        let renew_at = now + RENEW_AFTER;
+        match &mut self.request {
+            Some(request) if now < request.renew_at => return Ok(request.renew_at),
+            Some(request) if now < request.lost_at => {
+                request.renew_at = renew_at;
+                // No message fits into this request, and its status belongs to no number.
+                let renewal =
+                    json!({"batch": 1, "max_bytes": 1, "no_wait": true, "expires": 1_000_000});
+                self.send(format!("{}.renewal", self.inbox), renewal).await?;
+                return Ok(renew_at);
+            }
+            _ => {}
+        }
+        self.n_requests += 1;
+        let reply = format!("{}.{}", self.inbox, self.n_requests);
+        let (n_messages, n_bytes) = (self.messages_max, self.window.n_bytes().min(self.bytes_max));
+        let expires = PULL_TIMEOUT.as_nanos() as u64;
+        self.send(
+            reply.clone(),
+            json!({"batch": n_messages, "max_bytes": n_bytes, "expires": expires}),
+        )
+        .await?;
+        let lost_at = now + LOST_AFTER;
+        self.request = Some(Request {
+            reply,
+            n_messages,
+            n_bytes,
+            is_empty: true,
+            sent_at: now,
+            renew_at,
+            lost_at,
+        });
+        Ok(renew_at)
+    }
+
+    async fn send(&self, reply: String, mut request: Value) -> Result<(), BrokerError> {
+        if let Some(fields) = request.as_object_mut() {
+            fields.insert("group".to_owned(), PRIORITY_GROUP.into());
+            fields.extend(self.pin.as_deref().map(|pin| ("id".to_owned(), pin.into())));
+        }
+        let client = self.connection.bulk_client();
+        let sent =
+            client.publish_with_reply(self.subject.clone(), reply, request.to_string().into());
+        sent.await.map_err(unreachable)
+    }
+
+    async fn take(&mut self, message: Option<Message>) -> Result<(), BrokerError> {
+        let message = message.ok_or_else(|| unreachable("the subscription has ended"))?;
+        // A publisher can give its message any status, but only stored messages come with a reply subject.
+        if message.reply.is_some() {
+            self.take_message(message);
+            return Ok(());
+        }
+        if message.status == Some(StatusCode::NO_RESPONDERS) {
+            self.connection.note_no_responders().await;
+            return Err(unreachable("no responders"));
+        }
+        self.take_status(&message)
+    }
+
+    fn take_message(&mut self, message: Message) {
+        // A message that was copied from another stream can have an older pin, too.
+        let pin = message.headers.as_ref().and_then(|headers| headers.get_last(PIN));
+        if let Some(pin) = pin.map(HeaderValue::as_str)
+            && Some(pin) != self.pin.as_deref()
+        {
+            self.pin = Some(pin.to_owned());
+        }
+        if let Some(request) = &mut self.request {
+            request.is_empty = false;
+            request.lost_at = Instant::now() + LOST_AFTER;
+            request.n_messages -= 1;
+            request.n_bytes = request.n_bytes.saturating_sub(charged_bytes(&message));
+            if request.n_messages == 0 || request.n_bytes == 0 {
+                self.window.filled(request.sent_at.elapsed());
+                self.request = None;
+            }
+        }
+        self.arrived.push(message);
+    }
+
+    fn take_status(&mut self, message: &Message) -> Result<(), BrokerError> {
+        let Some(request) = self.request.take_if(|request| request.reply == *message.subject)
+        else {
+            return Ok(());
+        };
+        let description = message.description.as_deref().unwrap_or_default();
+        match (message.status.unwrap_or(StatusCode::OK), description) {
+            (StatusCode::TIMEOUT, _) => self.n_expired += 1,
+            (StatusCode::PIN_ID_MISMATCH, _) => self.pin = None,
+            (StatusCode::REQUEST_TERMINATED, "Message Size Exceeds MaxBytes") => {
+                if request.is_empty {
+                    self.window.exceeded();
+                } else {
+                    self.window.filled(request.sent_at.elapsed());
+                }
+            }
+            (
+                StatusCode::REQUEST_TERMINATED,
+                "Batch Completed" | "Leadership Change" | "Server Shutdown",
+            ) => {}
+            (status, _) => {
+                return Err(unreachable(format!("the consumer has ended: {status} {description}")));
+            }
+        }
+        Ok(())
+    }
+}
