@@ -73,6 +73,7 @@ const BANNED: [(&str, &str, &[&str]); 10] = [
         &[
             "cluster-config/",
             "runtime/base/protobuf-build/",
+            "runtime/storage/backup/src/bucket.rs",
             "runtime/tools/launcher/src/secrets.rs",
             "services/marketplace/src/main.rs",
         ],

@@ -72,7 +72,8 @@ impl Postgres {
 
     /// A running standby, which has each commit before this server confirms it.
     pub(crate) fn standby(&self) -> Self {
-        let (folder, port) = (Folder::public(), free_port());
+        let folder = Folder::public();
+        let port = free_port();
         let server = Some(Server::start("standby", &folder, port, &[self.port.to_string()]));
         let session = self.session();
         session.run("alter system set synchronous_standby_names = '*'");

@@ -61,7 +61,10 @@ pub(crate) struct Bridge {
     #[cfg_attr(not(feature = "nats"), allow(dead_code, reason = "only NATS has one sequence"))]
     pub(crate) last_read: Arc<AtomicU64>,
     #[cfg(feature = "rabbitmq")]
-    pub(crate) rabbit_writers: Arc<crate::rabbitmq::Shared>,
+    pub(crate) full_queues: Arc<parking_lot::Mutex<crate::full_queues::FullQueues>>,
+    /// The events that no queue was bound to.
+    #[cfg(feature = "rabbitmq")]
+    pub(crate) n_skipped: Arc<AtomicU64>,
     /// The status that operators see.
     pub(crate) status: Arc<BridgeStatus>,
 }
@@ -96,7 +99,9 @@ impl Bridge {
             needs_small_batches,
             last_read,
             #[cfg(feature = "rabbitmq")]
-            rabbit_writers: Arc::default(),
+            full_queues: Arc::default(),
+            #[cfg(feature = "rabbitmq")]
+            n_skipped: Arc::default(),
             status,
         }
     }

@@ -69,6 +69,9 @@ mod source_offsets;
 #[cfg(feature = "_client")]
 mod record_ids;
 
+#[cfg(feature = "rabbitmq")]
+mod full_queues;
+
 #[cfg(feature = "_client")]
 mod broker;
 

@@ -32,13 +32,11 @@ mod reader;
 
 mod confirms;
 
-mod full_queues;
-
 mod writer;
 
 use gate::{Gate, GatedReactor};
 pub(crate) use reader::RabbitReader;
-pub(crate) use writer::{RabbitWriter, Shared};
+pub(crate) use writer::RabbitWriter;
 
 /// The seconds between two heartbeats. A reader that misses two or three heartbeats loses the queue to the next reader.
 const HEARTBEAT_SECS: u16 = 5;

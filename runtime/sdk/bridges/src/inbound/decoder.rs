@@ -301,15 +301,14 @@ fn body_of(decoded: Decoded) -> Body {
 }
 
 #[cfg(test)]
-#[cfg(feature = "nats")]
 mod tests {
     use std::io::Read;
 
     use flate2::Compression;
     use flate2::read::GzEncoder;
+    use tidings_cloudevents::Binding;
 
     use super::*;
-    use crate::nats::NatsReader;
 
     async fn events(headers: &[(&str, &str)], payload: Vec<u8>) -> Vec<Received> {
         let config = BridgeConfig { r#type: "a.v1".to_owned(), ..BridgeConfig::default() };
@@ -317,7 +316,11 @@ mod tests {
         let headers = headers.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
         let message =
             Message { headers: headers.collect(), payload: payload.into(), ..Message::default() };
-        Decoder::new::<NatsReader>(&bridge).unwrap().events(&message).await.unwrap()
+        let mapping = Mapping::new(&bridge.config, Binding::NATS, "bridge.in".to_owned());
+        let hold_time = Duration::ZERO;
+        let mut decoder =
+            Decoder { bridge: &bridge, mapping, registry: None, hold_time, can_advise: false };
+        decoder.events(&message).await.unwrap()
     }
 
     #[tokio::test]

@@ -138,7 +138,8 @@ mod tests {
 
     fn unpacked(headers: &[(&str, &str)], payload: &[u8]) -> Result<Option<Vec<Message>>, String> {
         let headers = headers.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
-        let (position, payload) = ("m".to_owned(), payload.to_vec().into());
+        let position = "m".to_owned();
+        let payload = payload.to_vec().into();
         unpack(
             &Message { position, headers: headers.collect(), payload, ..Message::default() },
             &Binding::RABBITMQ,

@@ -136,7 +136,8 @@ impl Pulls {
         }
         self.n_requests += 1;
         let reply = format!("{}.{}", self.inbox, self.n_requests);
-        let (n_messages, n_bytes) = (self.messages_max, self.window.n_bytes().min(self.bytes_max));
+        let n_messages = self.messages_max;
+        let n_bytes = self.window.n_bytes().min(self.bytes_max);
         let expires = PULL_TIMEOUT.as_nanos() as u64;
         self.send(
             reply.clone(),

@@ -145,7 +145,8 @@ async fn bind(
     pattern: &str,
 ) -> Result<(), Error> {
     let channel = connection.create_channel().await?;
-    let (pattern, options) = (ShortString::truncated(pattern), QueueBindOptions::default());
+    let pattern = ShortString::truncated(pattern);
+    let options = QueueBindOptions::default();
     channel
         .queue_bind(queue.clone(), exchange.clone(), pattern, options, FieldTable::default())
         .await

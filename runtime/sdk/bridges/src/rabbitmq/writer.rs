@@ -18,12 +18,12 @@ use tidings_config::mapping::Destination;
 use tokio::time::timeout;
 
 use super::confirms::{self, Confirm, FULL, Identity, Unroutable};
-use super::full_queues::FullQueues;
 use super::properties::{RoutingKey, properties_of, text_header};
 use super::topology::{find_queue, prepare_target};
 use super::{REQUEST_TIMEOUT, connect, error, soft_error, within};
 use crate::backoff::wall_ms;
 use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer, send_by_key};
+use crate::full_queues::FullQueues;
 use crate::message::Message;
 
 const BLOCKED: &str =
@@ -33,13 +33,6 @@ const QUEUE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The length from which on the status shows that nobody reads that queue.
 const UNREAD_MESSAGES_MIN: u32 = 100;
 
-/// What the writers of one bridge share.
-#[derive(Debug, Default)]
-pub(crate) struct Shared {
-    full_queues: Mutex<FullQueues>,
-    n_skipped: AtomicU64,
-}
-
 pub(crate) struct RabbitWriter {
     connection: Connection,
     channel: Channel,
@@ -48,7 +41,8 @@ pub(crate) struct RabbitWriter {
     unroutable: Unroutable,
     /// When to look at the queue that gets all messages of the exchange, if a bridge has created one.
     check_queue_at: Option<Mutex<Instant>>,
-    shared: Arc<Shared>,
+    full_queues: Arc<Mutex<FullQueues>>,
+    n_skipped: Arc<AtomicU64>,
     status: Arc<BridgeStatus>,
 }
 
@@ -78,7 +72,8 @@ impl Writer for RabbitWriter {
             routing_key,
             unroutable: if config.skip_unroutable { Unroutable::Skip } else { Unroutable::Retry },
             check_queue_at: has_own_queue.then(|| Mutex::new(Instant::now())),
-            shared: Arc::clone(&bridge.rabbit_writers),
+            full_queues: Arc::clone(&bridge.full_queues),
+            n_skipped: Arc::clone(&bridge.n_skipped),
             status: Arc::clone(&bridge.status),
         })
     }
@@ -92,7 +87,7 @@ impl Writer for RabbitWriter {
         let sent = send_by_key(messages, in_flight, |round| self.send_round(round)).await;
         if let n_new @ 1.. = sent.iter().flatten().filter(|stored| stored.is_skipped).count() as u64
         {
-            let n_skipped = self.shared.n_skipped.fetch_add(n_new, Ordering::Relaxed) + n_new;
+            let n_skipped = self.n_skipped.fetch_add(n_new, Ordering::Relaxed) + n_new;
             self.status.set_note(&format!(
                 "Events that this node has skipped, because no queue is bound to them: {n_skipped}."
             ));
@@ -111,14 +106,15 @@ impl RabbitWriter {
         let key = self.routing_key.of(message);
         let frame_max = self.connection.configuration().frame_max();
         let properties = properties_of(message, &key, frame_max).map_err(BrokerError::Permanent)?;
-        if !self.shared.full_queues.lock().admit(key.as_str(), Instant::now()) {
+        if !self.full_queues.lock().admit(key.as_str(), Instant::now()) {
             return Err(BrokerError::Retryable(FULL.to_owned()));
         }
         // Without this, messages that no queue takes would be confirmed, too.
         let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
         let sent = identity(&key, &properties);
         let confirmation = async {
-            let (exchange, payload) = (self.exchange.clone(), &message.payload);
+            let exchange = self.exchange.clone();
+            let payload = &message.payload;
             self.channel
                 .basic_publish(exchange, key.clone(), options, payload, properties)
                 .await?
@@ -126,7 +122,7 @@ impl RabbitWriter {
         };
         let confirmation = self.unless_silent(confirmation).await?;
         let is_ack = confirmation.is_ack();
-        let mut full_queues = self.shared.full_queues.lock();
+        let mut full_queues = self.full_queues.lock();
         if is_ack {
             full_queues.accepted(key.as_str());
         // The default exchange has only one queue for a routing key, so a retry gives no other a copy.

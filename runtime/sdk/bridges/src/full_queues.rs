@@ -11,7 +11,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(120);
 const ROUTING_KEYS_MAX: usize = 10_000;
 
 #[derive(Debug, Default)]
-pub(super) struct FullQueues {
+pub(crate) struct FullQueues {
     pauses: HashMap<String, Pause>,
 }
 
@@ -23,7 +23,7 @@ struct Pause {
 
 impl FullQueues {
     /// Whether a message may be sent. If it is the first after a pause, the next pause begins.
-    pub(super) fn admit(&mut self, routing_key: &str, now: Instant) -> bool {
+    pub(crate) fn admit(&mut self, routing_key: &str, now: Instant) -> bool {
         let Some(pause) = self.pauses.get_mut(routing_key) else { return true };
         if now < pause.ends_at {
             return false;
@@ -33,7 +33,7 @@ impl FullQueues {
         true
     }
 
-    pub(super) fn rejected(&mut self, routing_key: &str, now: Instant) {
+    pub(crate) fn rejected(&mut self, routing_key: &str, now: Instant) {
         if self.pauses.len() >= ROUTING_KEYS_MAX {
             self.pauses.retain(|_, pause| now < pause.ends_at);
         }
@@ -43,7 +43,7 @@ impl FullQueues {
         }
     }
 
-    pub(super) fn accepted(&mut self, routing_key: &str) {
+    pub(crate) fn accepted(&mut self, routing_key: &str) {
         self.pauses.remove(routing_key);
     }
 }
