@@ -115,7 +115,9 @@ export const brief = (text = '') =>
 /** A text as one argument of a shell command. */
 export function quote(text) {
   if (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(text)) return text;
-  if (printable(text) === text) return `'${text.replaceAll("'", "'\\''")}'`;
+  // A payload keeps its lines, which would be unreadable as escapes.
+  const shown = /^\s*[[{]/.test(text) ? text.replace(/[\n\t]/g, ' ') : text;
+  if (printable(shown) === shown) return `'${text.replaceAll("'", "'\\''")}'`;
   const bytes = String.fromCharCode(...new TextEncoder().encode(text));
   const octal = (byte) => `\\${byte.charCodeAt(0).toString(8).padStart(3, '0')}`;
   return `$'${bytes.replace(/[^\w@%+=:,./ -]/g, octal)}'`;
