@@ -16,11 +16,20 @@ def run(*command: str | Path) -> str:
     return subprocess.check_output(command, text=True, timeout=1200).strip()
 
 
+def java(name: str) -> list[str]:
+    jars = run(KAFKA, "fetch", HERE / name / f"{name}.xml")
+    run("javac", "-encoding", "UTF-8", "-cp", jars, "-d", BUILD / name, HERE / name / "Shop.java")
+    return ["java", "-XX:TieredStopAtLevel=1", "-cp", f"{jars}:{BUILD}/{name}", "shop.Shop"]
+
+
 @cache
 def spring() -> list[str]:
-    jars = run(KAFKA, "fetch", HERE / "spring/spring.xml")
-    run("javac", "-cp", jars, "-d", BUILD / "spring", HERE / "spring/Shop.java")
-    return ["java", "-XX:TieredStopAtLevel=1", "-cp", f"{jars}:{BUILD}/spring", "shop.Shop"]
+    return java("spring")
+
+
+@cache
+def spring_amqp() -> list[str]:
+    return java("spring-amqp")
 
 
 @cache
@@ -43,3 +52,8 @@ def faststream() -> list[str]:
     pip = [sys.executable, "-m", "pip", "--python", python]
     run(*pip, "install", "--no-compile", "--requirement", HERE / "faststream/requirements.txt")
     return [python, f"{HERE}/faststream/shop.py"]
+
+
+def celery() -> list[str]:
+    """`.ci/install-tools --full` has installed it."""
+    return [sys.executable, f"{HERE}/celery/shop.py"]

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
+import pika  # type: ignore[import-untyped]
 from framework_apps import HERE, run
 
 PAGE = (HERE.parent.parent / "docs/recipes/frameworks.md").read_text()
@@ -33,8 +34,8 @@ BRIDGES = {name: table for it in SETTINGS for name, table in it.get("bridge", {}
 def wait_until(condition: Callable[[], object], what: str) -> None:
     deadline = time.monotonic() + TIMEOUT_SECONDS
     while time.monotonic() < deadline:
-        # A server may not be listening yet.
-        with suppress(OSError):
+        # A server may not be listening yet, or may not have the queue.
+        with suppress(OSError, pika.exceptions.ChannelClosedByBroker):
             if condition():
                 return
         time.sleep(0.1)
@@ -49,6 +50,10 @@ def get(url: str) -> str:
 def free_port() -> str:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         return str(listener.getsockname()[1])
+
+
+def connect_to_rabbitmq(url: str) -> Any:
+    return pika.BlockingConnection(pika.URLParameters(url))
 
 
 class Program:
@@ -77,12 +82,12 @@ class Program:
 
 
 class Harness:
-    """One test's processes. Tests share Kafka, but each has its own topic or NATS server."""
+    """One test's processes. Tests share Kafka and RabbitMQ, but never their messages."""
 
-    def __init__(self, folder: Path, cleanup: ExitStack, kafka_url: Callable[[], str]) -> None:
+    def __init__(self, folder: Path, cleanup: ExitStack, shared_url: Callable[[str], str]) -> None:
         self.folder = folder
         self.cleanup = cleanup
-        self.kafka_url = kafka_url
+        self.shared_url = shared_url
         self.broker_url = ""
 
     def start(self, *command: str) -> Program:
@@ -94,16 +99,20 @@ class Harness:
         """Starts a node with one of the page's bridges."""
         table = BRIDGES[name] | overrides
         direction = "read" if "read" in table else "write"
-        is_kafka = table["url"].startswith("kafka://")
-        if is_kafka:
-            self.broker_url = self.kafka_url()
+        scheme = table["url"].partition(":")[0]
+        if scheme == "kafka":
+            self.broker_url = self.shared_url("kafka")
             table |= {direction: f"{table[direction]}-{uuid.uuid4()}", "create": True}
+        elif scheme == "amqp":
+            self.reset_rabbitmq()
         elif not self.broker_url:
             self.start_nats()
         table["url"] = self.broker_url
         self.name = name
         self.topic = table["topic"]
-        self.broker_topic = table[direction] if is_kafka or "read" in table else "new-orders.>"
+        self.broker_topic = table[direction]
+        if (scheme, direction) == ("nats", "write"):
+            self.broker_topic += ".>"
         settings = [f"{key} = {json.dumps(value)}" for key, value in table.items()]
         (self.folder / "node.toml").write_text("\n".join([f"[bridge.{name}]", *settings]))
         port = free_port()
@@ -112,8 +121,24 @@ class Harness:
             TIDINGS, "serve", "--config=node.toml", "--data=node", "--port", port
         )
         wait_until(lambda: get(f"{self.url}/readyz"), "the node")
-        if not is_kafka and direction == "read":
+        if (scheme, direction) == ("nats", "read"):
             wait_until(lambda: json.loads(get(self.nats_monitor))["streams"], "the stream")
+        if (scheme, direction) == ("amqp", "read"):
+            wait_until(self.has_consumer, "the bridge's queue")
+
+    def reset_rabbitmq(self) -> None:
+        """Deletes what earlier tests have declared."""
+        self.broker_url = self.shared_url("rabbitmq")
+        with connect_to_rabbitmq(self.broker_url) as connection:
+            channel = connection.channel()
+            channel.exchange_delete("shop")
+            for queue in ["orders", "new-orders"]:
+                channel.queue_delete(queue)
+
+    def has_consumer(self) -> bool:
+        with connect_to_rabbitmq(self.broker_url) as connection:
+            queue = connection.channel().queue_declare(self.broker_topic, passive=True)
+            return bool(queue.method.consumer_count)
 
     def start_nats(self) -> None:
         port, monitor = free_port(), free_port()
@@ -125,6 +150,13 @@ class Harness:
     def send(self, app: list[str], *options: str, command: str = "send", to: str = "") -> str:
         """Runs a framework's publisher to completion, and returns its output."""
         return run(*app, command, self.broker_url, to or self.broker_topic, *options)
+
+    def send_error(self, app: list[str]) -> str:
+        """Runs a publisher that declares its queue, and returns why it fails."""
+        command = [*app, "send-declaring", self.broker_url, self.broker_topic]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
+        assert result.returncode != 0
+        return result.stderr
 
     def receive(self, app: list[str], *options: str) -> Program:
         """Starts a framework's subscriber."""

@@ -9,13 +9,25 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from framework_apps import HERE, KAFKA, faststream, nestjs, run, spring, watermill
+from framework_apps import (
+    HERE,
+    KAFKA,
+    celery,
+    faststream,
+    nestjs,
+    run,
+    spring,
+    spring_amqp,
+    watermill,
+)
 from framework_harness import PAGE, SETTINGS, Harness, blocks, get, wait_until
+from framework_rabbitmq import start_rabbitmq
 
 ORDER = {"customer": "ada"}
 [INT64] = [it["key_format"] for it in SETTINGS if "key_format" in it]
 
-both_brokers = pytest.mark.parametrize("broker", ["kafka", "nats"])
+kafka_and_nats = pytest.mark.parametrize("broker", ["kafka", "nats"])
+all_brokers = pytest.mark.parametrize("broker", ["kafka", "nats", "rabbitmq"])
 
 
 @pytest.fixture(scope="session")
@@ -27,19 +39,28 @@ def kafka(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         run(KAFKA, "down", folder)
 
 
+@pytest.fixture(scope="session")
+def rabbitmq(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with ExitStack() as cleanup:
+        yield start_rabbitmq(tmp_path_factory.mktemp("rabbitmq"), cleanup)
+
+
 @pytest.fixture
 def harness(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Harness]:
     with ExitStack() as cleanup:
-        yield Harness(tmp_path, cleanup, lambda: request.getfixturevalue("kafka"))
+        yield Harness(tmp_path, cleanup, request.getfixturevalue)
 
 
 @pytest.mark.parametrize(
     ("name", "version", "manifest", "pin"),
     [
         ("Spring Kafka", "4.2.1", "spring/spring.xml", "<version>{}<"),
+        ("Spring AMQP", "4.2.0", "spring-amqp/spring-amqp.xml", "<version>{}<"),
         ("NestJS", "12.6.3", "nestjs/package.json", 'microservices": "{}"'),
         ("Watermill", "1.5.3", "watermill/go.mod", "/watermill v{}\n"),
         ("sarama", "1.62.0", "watermill/go.mod", "/sarama v{}\n"),
+        ("watermill-amqp", "3.0.2", "watermill/go.mod", "/watermill-amqp/v3 v{}\n"),
+        ("Celery", "5.7.0", "../../.ci/install-tools", "celery=={} "),
         ("FastStream", "0.7.8", "faststream/requirements.txt", "faststream[kafka,nats]=={}\n"),
     ],
 )
@@ -51,10 +72,11 @@ def test_the_page_names_the_pinned_version(
 
 
 def test_the_applications_contain_the_code_on_the_page() -> None:
-    for language, source in [("go", "watermill/main.go"), ("java", "spring/Shop.java")]:
+    for language, files in [("go", "*/main.go"), ("java", "*/Shop.java"), ("python", "*/shop.py")]:
+        sources = " ".join(" ".join(path.read_text().split()) for path in HERE.glob(files))
         assert blocks(language)
         for block in blocks(language):
-            assert block in (HERE / source).read_text()
+            assert " ".join(block.split()) in sources
 
 
 class TestSpringKafka_4_2_1:
@@ -119,8 +141,26 @@ class TestSpringKafka_4_2_1:
         assert handled["price"] == sent["tax"] == "1.123456789012345678"
 
 
+class TestSpringAMQP_4_2_0:
+    @pytest.mark.parametrize("options", ["", "gzip", "batch", "batch gzip"])
+    def test_sends_to_rabbitmq(self, harness: Harness, options: str) -> None:
+        harness.bridge("from-spring-amqp")
+        harness.send(spring_amqp(), *options.split(), to="shop")
+        events = [(it["type"], it["key"], it["data"]) for it in harness.events(3)]
+        keys = ["ada", "bob", "zoë"]
+        assert events == [("order.placed.v1", key, {"customer": key}) for key in keys]
+
+    def test_receives_only_its_types_from_rabbitmq(self, harness: Harness) -> None:
+        harness.bridge("to-spring-amqp")
+        service = harness.receive(spring_amqp())
+        service.first(1)
+        harness.cli("publish", harness.topic, "{}", "--type=order.viewed.v1", "--key=ada")
+        harness.publish("order.placed.v1")
+        assert service.first(2) == ["subscribed", ORDER]
+
+
 class TestNestJS_12_6_3:
-    @both_brokers
+    @all_brokers
     def test_sends(self, harness: Harness, broker: str) -> None:
         harness.bridge(f"from-nestjs-{broker}")
         harness.send(nestjs(), to="order.placed" if broker == "nats" else "")
@@ -142,12 +182,22 @@ class TestNestJS_12_6_3:
         harness.publish("order.placed.v1")
         assert service.first(2) == ["subscribed", ORDER]
 
-    def test_mistakes_a_data_field_for_its_nats_envelope(self, harness: Harness) -> None:
+    def test_a_data_field_survives_nats(self, harness: Harness) -> None:
         harness.bridge("to-nestjs-nats")
         service = harness.receive(nestjs())
         service.first(1)
         harness.publish("order.placed.v1", data="gift")
-        assert service.first(2) == ["subscribed", "gift"]
+        assert service.first(2) == ["subscribed", ORDER | {"data": "gift"}]
+
+    def test_needs_no_assert_to_send_to_rabbitmq(self, harness: Harness) -> None:
+        harness.bridge("from-nestjs-rabbitmq")
+        assert "inequivalent arg" in harness.send_error(nestjs())
+
+    def test_receives_from_rabbitmq_once_it_has_declared_its_queue(self, harness: Harness) -> None:
+        harness.bridge("to-nestjs-rabbitmq")
+        harness.publish("order.placed.v1", data="gift")
+        wait_until(lambda: harness.status()["state"] == "failing", "the missing queue")
+        assert harness.receive(nestjs()).first(1) == [ORDER | {"data": "gift"}]
 
     def test_requests_still_reach_their_service(self, harness: Harness) -> None:
         harness.bridge("from-nestjs-nats")
@@ -168,19 +218,22 @@ class TestNestJS_12_6_3:
 
 
 class TestWatermill_1_5_3:
-    @both_brokers
+    @all_brokers
     def test_sends_and_is_deduplicated(self, harness: Harness, broker: str) -> None:
         harness.bridge(f"from-watermill-{broker}")
         harness.send(watermill())
-        events = sorted((it["key"], it["type"], it["id"]) for it in harness.events(2))
+        # Both orders have the same UUID, so the later one's ID gets a suffix.
+        events = sorted((it["key"], it["type"], it["id"].split("~")[0]) for it in harness.events(2))
         assert events == [(key, "main.OrderPlaced.v1", "uuid-1") for key in ["ada", "bob"]]
         wait_until(lambda: harness.status().get("repeated"), "the duplicate")
 
-    @both_brokers
+    @all_brokers
     def test_receives(self, harness: Harness, broker: str) -> None:
         harness.bridge(f"to-watermill-{broker}")
         harness.publish("main.OrderPlaced.v1")
-        harness.wait_until_copied(1)
+        # On RabbitMQ, the bridge waits for the subscriber's queue.
+        if broker != "rabbitmq":
+            harness.wait_until_copied(1)
         [order] = harness.receive(watermill()).first(1)
         assert (order["customer"], order["uuid"]) == ("ada", "order-ada")
 
@@ -212,7 +265,20 @@ class TestWatermill_1_5_3:
         assert (len(placements) == 20) == agrees
 
 
-@both_brokers
+class TestCelery_5_7_0:
+    def test_sends_to_rabbitmq(self, harness: Harness) -> None:
+        harness.bridge("from-celery")
+        task_id = harness.send(celery())
+        [event] = harness.events(1)
+        assert (event["type"], event["key"], event["data"]) == ("order.placed.v1", "ada", ORDER)
+        assert event["id"] == task_id
+
+    def test_needs_no_declare_to_send_to_rabbitmq(self, harness: Harness) -> None:
+        harness.bridge("from-celery")
+        assert "inequivalent arg" in harness.send_error(celery())
+
+
+@kafka_and_nats
 class TestFastStream_0_7_8:
     def test_sends(self, harness: Harness, broker: str) -> None:
         harness.bridge(f"from-faststream-{broker}")

@@ -1,21 +1,31 @@
-// A NestJS microservice: shop.mjs send|request|receive URL PATTERN.
+// A NestJS microservice: shop.mjs send|send-declaring|request|receive URL PATTERN_OR_QUEUE.
 import "reflect-metadata";
 import { Controller, Module } from "@nestjs/common";
 import { NestFactory } from "@nestjs/core";
 import { ClientProxyFactory, EventPattern, MessagePattern, Transport } from "@nestjs/microservices";
 import { lastValueFrom } from "rxjs";
 
-const [command, url, pattern] = process.argv.slice(2);
-const isKafka = url.startsWith("kafka://");
+const [command, url, name] = process.argv.slice(2);
+const [scheme] = url.split(":");
+const isKafka = scheme === "kafka";
+const isNats = scheme === "nats";
+const pattern = scheme === "amqp" ? "order.placed" : name;
 const kafka = {
   client: { brokers: [new URL(url).host], logLevel: 0 },
   consumer: { groupId: pattern },
   subscribe: { fromBeginning: true },
   producerOnlyMode: command === "send",
 };
-const transport = isKafka
-  ? { transport: Transport.KAFKA, options: kafka }
-  : { transport: Transport.NATS, options: { servers: [url] } };
+const rabbitmq = {
+  urls: [url],
+  queue: name,
+  ...(command === "send" && { noAssert: true, persistent: true }),
+};
+const transport = {
+  kafka: { transport: Transport.KAFKA, options: kafka },
+  nats: { transport: Transport.NATS, options: { servers: [url] } },
+  amqp: { transport: Transport.RMQ, options: rabbitmq },
+}[scheme];
 const print = (value) => console.log(JSON.stringify(value));
 
 class Orders {
@@ -33,13 +43,13 @@ async function serve() {
   const decorate = (method, decorator) =>
     decorator(Orders.prototype, method, Object.getOwnPropertyDescriptor(Orders.prototype, method));
   decorate("placed", EventPattern(pattern));
-  if (!isKafka) decorate("price", MessagePattern("order.price"));
+  if (isNats) decorate("price", MessagePattern("order.price"));
   Controller()(Orders);
   class Shop {}
   Module({ controllers: [Orders] })(Shop);
   const app = await NestFactory.createMicroservice(Shop, { ...transport, logger: ["error"] });
   await app.listen();
-  if (!isKafka) {
+  if (isNats) {
     await app.unwrap().flush();
     print("subscribed");
   }
@@ -54,7 +64,7 @@ if (command === "receive") {
     print(await lastValueFrom(client.send(pattern, order)));
   } else {
     await lastValueFrom(client.emit(pattern, isKafka ? { key: "ada", value: order } : order));
-    if (!isKafka) await client.unwrap().flush();
+    if (isNats) await client.unwrap().flush();
   }
   await client.close();
 }

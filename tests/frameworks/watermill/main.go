@@ -11,6 +11,7 @@ import (
 
 	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill-amqp/v3/pkg/amqp"
 	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
 	"github.com/ThreeDotsLabs/watermill-nats/v2/pkg/nats"
 	"github.com/ThreeDotsLabs/watermill/components/cqrs"
@@ -97,6 +98,9 @@ func receive(url, topic string) {
 }
 
 func publisher(url string, config *sarama.Config, marshaler kafka.Marshaler) message.Publisher {
+	if strings.HasPrefix(url, "amqp://") {
+		return must(amqp.NewPublisher(amqp.NewDurableQueueConfig(url), logger))
+	}
 	broker, isKafka := strings.CutPrefix(url, "kafka://")
 	if !isKafka {
 		return must(nats.NewPublisher(nats.PublisherConfig{URL: url, Marshaler: &nats.NATSMarshaler{}}, logger))
@@ -107,6 +111,9 @@ func publisher(url string, config *sarama.Config, marshaler kafka.Marshaler) mes
 }
 
 func subscriber(url string) message.Subscriber {
+	if strings.HasPrefix(url, "amqp://") {
+		return must(amqp.NewSubscriber(amqp.NewDurableQueueConfig(url), logger))
+	}
 	broker, isKafka := strings.CutPrefix(url, "kafka://")
 	if !isKafka {
 		return must(nats.NewSubscriber(nats.SubscriberConfig{URL: url, Unmarshaler: &nats.NATSMarshaler{}}, logger))
