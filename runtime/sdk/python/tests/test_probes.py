@@ -83,8 +83,8 @@ async def test_probes_follow_an_instance_through_an_outage_and_a_drain(
         assert prober.get("/other")[0] == 404
         for action in ("wait", "fail", "first", "second"):
             await node.publish(Job(key=action, action=action))
-        await prober.until("/metrics", 'attempts_total{service="worker",result="success"} 2')
-        await prober.until("/metrics", 'attempts_total{service="worker",result="failure"} 1')
+        await prober.until("/metrics", 'attempts_total{result="success",service="worker"} 2')
+        await prober.until("/metrics", 'attempts_total{result="failure",service="worker"} 1')
         await prober.until("/metrics", 'tidings_child_restarts_total{service="worker"} 1')
         await prober.until("/metrics", "\ntidings_instance_has_leader 1")
         metrics = prober.get("/metrics")[1] + "\n"

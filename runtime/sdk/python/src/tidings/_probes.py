@@ -13,6 +13,9 @@ from time import monotonic
 from typing import NamedTuple, NotRequired, TypedDict
 from urllib.parse import parse_qs
 
+from prometheus_client import generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+
 from ._consumer import Consumer
 from ._process import Process
 from ._wire import Delivery, Outcome
@@ -128,30 +131,38 @@ class Probes:
         return _Response(status, "; ".join(failing) or "ready")
 
     def _metrics(self) -> str:
-        lines = [
-            *_family("build_info", "gauge", "Version of tidings"),
-            f'tidings_build_info{{version="{VERSION}"}} 1',
-            *_family("instance_has_leader", "gauge", "1 while this instance can get events"),
-            f"tidings_instance_has_leader {self._has_leader():d}",
-            *_family("instance_attempts_total", "counter", "Handler attempts in this instance"),
-        ]
-        for service, counts in self._attempts.items():
-            for result, count in counts.items():
-                labels = f'service="{service}",result="{result}"'
-                lines.append(f"tidings_instance_attempts_total{{{labels}}} {count}")
-        lines += _family("child_restarts_total", "counter", "Resources and tasks restarted")
-        for it in self._consumers:
-            count = it.n_restarts
-            lines.append(f'tidings_child_restarts_total{{service="{it.plan.name}"}} {count}')
-        return "\n".join(lines)
+        build = GaugeMetricFamily("tidings_build_info", "Version of tidings.", labels=["version"])
+        build.add_metric([VERSION], 1)
+        has_leader = GaugeMetricFamily(
+            "tidings_instance_has_leader",
+            "1 while this instance can get events.",
+            self._has_leader(),
+        )
+        attempts = CounterMetricFamily(
+            "tidings_instance_attempts",
+            "Handler attempts in this instance.",
+            labels=["service", "result"],
+        )
+        restarts = CounterMetricFamily(
+            "tidings_child_restarts", "Resources and tasks restarted.", labels=["service"]
+        )
+        for consumer in self._consumers:
+            service = consumer.plan.name
+            restarts.add_metric([service], consumer.n_restarts)
+            for result, count in self._attempts[service].items():
+                attempts.add_metric([service, result], count)
+        return generate_latest(_Families([build, has_leader, attempts, restarts])).decode().rstrip()
+
+
+class _Families(NamedTuple):
+    families: list[Metric]
+
+    def collect(self) -> list[Metric]:
+        return self.families
 
 
 def _check(name: str, problem: str | None, fine: str) -> _Check:
     return {"check": name, "ok": problem is None, "detail": problem or fine}
-
-
-def _family(name: str, kind: str, help: str) -> list[str]:
-    return [f"# HELP tidings_{name} {help}.", f"# TYPE tidings_{name} {kind}"]
 
 
 class _Server(ThreadingTCPServer):
