@@ -500,12 +500,15 @@ pub struct BridgeConfig {
     /// The same for the payload.
     #[serde(with = "value")]
     pub payload_from: Option<Location>,
-    /// An extra header in which a writing bridge sends the event type, without a final `.v1`.
+    /// An extra header, or a field of the envelope, in which a writing bridge sends the event type, without a final `.v1`.
     #[serde(with = "value")]
     pub type_to: Option<Location>,
-    /// An extra header in which a writing bridge sends the event ID.
+    /// An extra header, or a field of the envelope, in which a writing bridge sends the event ID.
     #[serde(with = "value")]
     pub id_to: Option<Location>,
+    /// The field in which a writing bridge sends the payload, inside an envelope; `None` for no envelope.
+    #[serde(with = "value")]
+    pub payload_to: Option<Location>,
     /// How the Kafka topic's keys are serialized, for reading and for writing.
     #[serde(with = "value")]
     pub key_format: KeyFormat,

@@ -45,6 +45,10 @@ mod url;
 #[doc(hidden)]
 pub mod text_file;
 
+#[cfg(feature = "tls")]
+#[doc(hidden)]
+pub mod tls;
+
 mod validate;
 
 mod validate_bridges;

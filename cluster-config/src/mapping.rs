@@ -42,6 +42,8 @@ pub enum KeyFormat {
     /// UTF-8. Any other key is read as hexadecimal text.
     #[default]
     Text,
+    /// Any bytes. Each key is read as hexadecimal text, even if it is UTF-8.
+    Hex,
     /// Four bytes, signed and big-endian, as Kafka's `IntegerSerializer` writes them.
     Int32,
     /// Eight bytes, signed and big-endian, as Kafka's `LongSerializer` writes them.
@@ -63,6 +65,15 @@ pub enum ProtobufIndexes {
     Unknown,
     WithMaps,
     WithoutMaps,
+}
+
+impl Location {
+    /// The name of the field that it selects, if that is at the top of the value.
+    pub fn field(&self) -> Option<String> {
+        let Self::Value(pointer) = self else { return None };
+        let name = pointer.strip_prefix('/').filter(|name| !name.contains('/'))?;
+        Some(name.replace("~1", "/").replace("~0", "~"))
+    }
 }
 
 impl FromStr for Location {
@@ -179,6 +190,7 @@ impl fmt::Display for KeyFormat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Text => "text",
+            Self::Hex => "hex",
             Self::Int32 => "int32",
             Self::Int64 => "int64",
         })
@@ -189,9 +201,10 @@ impl SettingValue for KeyFormat {
     fn parse(text: &str) -> Result<Self, String> {
         match text {
             "text" => Ok(Self::Text),
+            "hex" => Ok(Self::Hex),
             "int32" => Ok(Self::Int32),
             "int64" => Ok(Self::Int64),
-            _ => Err(format!("{text:?} is not one of text, int32, int64")),
+            _ => Err(format!("{text:?} is not one of text, hex, int32, int64")),
         }
     }
 

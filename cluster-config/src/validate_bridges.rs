@@ -193,6 +193,7 @@ fn validate_bridge(bridge: &BridgeConfig, check: Check<'_>) {
     validate_subjects(bridge, check);
     validate_routing(bridge, check);
     validate_extra_headers(bridge, check);
+    validate_envelope(bridge, check);
     validate_mapping(bridge, check);
     validate_registry(&bridge.registry, check);
 }
@@ -257,8 +258,12 @@ fn validate_extra_headers(bridge: &BridgeConfig, check: Check<'_>) {
         let Some(location) = location else { continue };
         check(key, bridge.read.is_empty(), "applies only to a bridge that writes".to_owned());
         let Location::Header(name) = location else {
-            let reason = "must be header:NAME, because a bridge never changes the payload";
-            check(key, false, reason.to_owned());
+            let reason = "must be header:NAME, or a field such as /type if payload_to is set";
+            check(
+                key,
+                location.field().is_some() && bridge.payload_to.is_some(),
+                reason.to_owned(),
+            );
             continue;
         };
         let is_valid = name.len() <= REMOTE_NAME_BYTES_MAX
@@ -276,10 +281,24 @@ fn validate_extra_headers(bridge: &BridgeConfig, check: Check<'_>) {
     }
 }
 
+fn validate_envelope(bridge: &BridgeConfig, check: Check<'_>) {
+    let Some(location) = &bridge.payload_to else { return };
+    check("payload_to", bridge.read.is_empty(), "applies only to a bridge that writes".to_owned());
+    let reason = "must be a field at the top of the envelope, such as /data";
+    check("payload_to", location.field().is_some(), reason.to_owned());
+    let mut taken = vec![location];
+    for (key, location) in [("type_to", &bridge.type_to), ("id_to", &bridge.id_to)] {
+        if let Some(field @ Location::Value(_)) = location {
+            check(key, !taken.contains(&field), format!("the field {field} is taken already"));
+            taken.push(field);
+        }
+    }
+}
+
 fn validate_mapping(bridge: &BridgeConfig, check: Check<'_>) {
     let has_format = bridge.format != MessageFormat::Plain;
     let has_registry = !bridge.registry.url.is_empty();
-    let only_reading = "applies only to bridges that read; a bridge writes each payload as it is";
+    let only_reading = "applies only to bridges that read";
     let reads = bridge.write.is_empty();
     check("derived", reads || !bridge.derived, only_reading.to_owned());
     check("format", reads || !has_format, only_reading.to_owned());

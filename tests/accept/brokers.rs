@@ -29,6 +29,7 @@ mod positions;
 mod quick;
 mod rabbitmq;
 mod read_models;
+mod rejections;
 mod restored_cells;
 mod round_trip;
 mod topics;

@@ -102,7 +102,8 @@ pub(super) fn assert_refusals_delay_nothing(kind: Kind) {
     let nowhere = bridge("nowhere", &route.broker.url, "write", "NOWHERE", "orders");
     let node = Node::serving(&(route.bridges() + &nowhere));
     route.assert_copied(&node, 0);
-    assert_eq!(node.events("bridge.in.refused").len(), 3);
+    // Each report is followed by its message in two pieces.
+    assert_eq!(node.events("bridge.in.refused").len(), 9);
 }
 
 /// The messages are made by a bridge out of a topic without a schema.

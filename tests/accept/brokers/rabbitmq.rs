@@ -10,6 +10,7 @@ use std::thread::sleep;
 use serde_json::json;
 
 use crate::brokers::bridges::{assert_kills_lose_nothing, assert_refusals_delay_nothing};
+use crate::brokers::rejections::{assert_retries_work, retry};
 use crate::brokers::route::*;
 use crate::brokers::server::{Broker, Kind};
 use crate::harness::*;
@@ -32,6 +33,70 @@ fn nothing_is_lost_when_the_node_is_killed() {
 #[ignore = "broker"]
 fn oversized_messages_and_a_missing_target_do_not_delay_other_messages() {
     assert_refusals_delay_nothing(Kind::RabbitMq);
+}
+
+#[test]
+#[ignore = "broker"]
+fn a_retry_maps_the_whole_originals_with_the_current_settings() {
+    assert_retries_work(Kind::RabbitMq);
+}
+
+#[test]
+#[ignore = "broker"]
+fn a_rejected_message_is_kept_even_if_no_event_can_hold_it() {
+    let broker = Broker::own(Kind::RabbitMq, "");
+    with_channel(
+        &broker,
+        &[
+            "channel.queue_declare('large', durable=True)",
+            "channel.confirm_delivery()",
+            r#"body = b'{"note": "' + b'a' * 3_000_000 + b'", "order": 7}'"#,
+            "channel.basic_publish('', 'large', body, pika.BasicProperties(message_id='m7'))",
+        ],
+    );
+    let settings = bridge("large", &broker.url, "read", "large", "orders");
+    let mut node = Node::serving(&settings);
+    node.bridge_becomes("large", json!({ "refused": 1 }));
+    node.serve(&(settings + "payload_from = '/order'\n"));
+    assert_eq!(retry(&node, "large"), json!([1, 1, 0]));
+    let [order] = node.events("orders").try_into().unwrap();
+    assert_eq!(json!([order["id"], order["data"]]), json!(["m7", 7]));
+}
+
+/// The registry is down, so the bridge stores nothing. The queue has the default limit of RabbitMQ 4.
+#[test]
+#[ignore = "broker"]
+fn pauses_and_restarts_do_not_use_up_the_delivery_limit() {
+    let broker = Broker::own(Kind::RabbitMq, "");
+    with_channel(
+        &broker,
+        &[
+            "quorum = {'x-queue-type': 'quorum', 'x-delivery-limit': 20}",
+            "channel.queue_declare('in', durable=True, arguments=quorum)",
+            "channel.confirm_delivery()",
+            r"for number in range(30): channel.basic_publish('', 'in', b'\0\0\0\0\1%d' % number)",
+        ],
+    );
+    let plain = bridge("in", &broker.url, "read", "in", "orders");
+    let blocked = format!("{plain}registry.url = 'http://127.0.0.1:{}'\n", free_port());
+    let mut node = Node::new();
+    let has_message = |node: &Node| node.bridge_becomes("in", json!({ "state": "failing" }));
+    for _ in 0..12 {
+        node.serve(&blocked);
+        has_message(&node);
+        node.run("bridge pause in");
+        wait_until(PATIENCE, || {
+            let print = "print(channel.queue_declare('in', passive=True).method.consumer_count)";
+            with_channel(&broker, &[print]).trim() == "0"
+        });
+        node.run("bridge resume in");
+        sleep(secs(2));
+        has_message(&node);
+    }
+    node.serve(&plain);
+    becomes(PATIENCE, 0, || queue_length(&broker, "in"));
+    assert!(retry(&node, "in")[1].as_u64() > Some(0));
+    becomes(PATIENCE, 30, || node.events("orders").len());
 }
 
 /// RabbitMQ closes the channel for a message that it will never take.

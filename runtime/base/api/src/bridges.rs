@@ -44,6 +44,8 @@ pub struct BridgeInfo {
     /// For `in`: messages that could not be converted to events, and went to the topic `bridge.NAME.refused`. For
     /// `out`: dead letters.
     pub refused: u64,
+    /// For `in`: how many of those messages a retry has since dealt with. It rises when no report is left to retry.
+    pub retried: u64,
     /// Why copying was last interrupted, or why the other system last rejected an event.
     pub last_error: Option<String>,
     /// When that error occurred, RFC 3339.
@@ -55,6 +57,34 @@ pub struct BridgeInfo {
     pub warnings: Vec<String>,
     /// The warning about a loss that the bridge detected within the last hour, if any.
     pub recent_loss: Option<String>,
+}
+
+/// Asks an inbound bridge to retry the next of the messages that it has rejected.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct RetryRejectedRequest {
+    /// The `end` of the previous response. Omit it in the first request.
+    pub end: Option<u64>,
+}
+
+/// The result of retrying some rejected messages. Repeat the request until `next` reaches `end`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
+pub struct RetryRejectedInfo {
+    /// Messages that were retried.
+    pub retried: u64,
+    /// Events that these messages became. That includes repeats, which the topic does not store again.
+    pub copied: u64,
+    /// New rejections. Their reports follow at the offset `end`, and wait for a later retry.
+    pub rejected: u64,
+    /// Reports without a whole message, such as those of losses.
+    pub skipped: u64,
+    /// The offset in `bridge.NAME.refused` below which all reports have been retried.
+    pub next: u64,
+    /// The offset at which this retry ends.
+    pub end: u64,
 }
 
 open_enum! {

@@ -10,10 +10,11 @@ use serde_json::Value;
 use crate::endpoint::{Endpoint, HasBody, Permission, routes};
 #[allow(clippy::wildcard_imports, reason = "the table names most types of these modules")]
 use crate::{
-    activations::*, asks::*, backup::*, bridges::*, cancellations::*, cell_list::*, cells::*,
-    chain::*, cluster::*, credentials::*, dead_letters::*, entries::*, erasures::*, events::*,
-    fields::*, instances::*, leases::*, problem::*, publish::*, request::*, runs::*, schedules::*,
-    schemas::*, services::*, state::*, steps::*, supervisors::*, test_mode::*, topics::*, work::*,
+    RetryRejectedInfo, RetryRejectedRequest, activations::*, asks::*, backup::*, bridges::*,
+    cancellations::*, cell_list::*, cells::*, chain::*, cluster::*, credentials::*,
+    dead_letters::*, entries::*, erasures::*, events::*, fields::*, instances::*, leases::*,
+    problem::*, publish::*, request::*, runs::*, schedules::*, schemas::*, services::*, state::*,
+    steps::*, supervisors::*, test_mode::*, topics::*, work::*,
 };
 
 // The gateway searches the table from the top, so the routes of publishers and consumers come first.
@@ -221,6 +222,9 @@ routes! {
         ListInstances() = GET "/v1/instances" for Viewer => 200, json Vec<InstanceInfo>;
         /// List the bridges to other brokers.
         ListBridges() = GET "/v1/bridges" for Viewer => 200, json Vec<BridgeInfo>;
+        /// Retry the next messages that an inbound bridge has rejected, with its current settings.
+        RetryRejected(service) = POST "/v1/services/{service}/rejected/retry" for ServiceOwner,
+            body RetryRejectedRequest => 200, json RetryRejectedInfo;
     }
     "schedules" {
         /// List the cron schedules.

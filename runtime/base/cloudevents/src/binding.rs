@@ -11,7 +11,7 @@ use crate::error::{BadCloudEvent, cut_short};
 use crate::{json, percent};
 
 /// The rules in which protocols differ.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct Binding {
     /// Each attribute is written once with each of these prefixes: `ce-` in `ce-id`.
     prefixes: &'static [&'static str],

@@ -29,4 +29,4 @@ mod mapping_test;
 pub use binding::{Binding, check_batch};
 pub use cloud_event::{CloudEvent, Header};
 pub use error::BadCloudEvent;
-pub use stored::Fields;
+pub use stored::{FORM, Fields};

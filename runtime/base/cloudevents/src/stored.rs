@@ -20,8 +20,8 @@ use crate::attribute::{
 use crate::cloud_event::{CloudEvent, DataMember, Mode};
 use crate::percent;
 
-/// The header with the [`Form`] of an event, as JSON.
-const FORM: &str = "tidings-form";
+/// The header that says in which form a CloudEvent came, as JSON.
+pub const FORM: &str = "tidings-form";
 
 /// The fields that an event gets from a CloudEvent. Their limits are not checked yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -164,7 +164,7 @@ macro_rules! random {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+                f.write_str(&const_hex::encode(self.0))
             }
         }
 

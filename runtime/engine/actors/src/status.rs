@@ -8,5 +8,6 @@ pub mod failure;
 pub mod flushes;
 pub mod read_models;
 pub mod registry;
+pub mod retries;
 pub mod summary;
 pub(crate) mod timeout_streaks;

@@ -42,7 +42,8 @@ pub struct Extent {
 /// The channels of one set of cells. Each method has a deadline of some seconds, connects if that is necessary, and
 /// creates its channel if that is missing. The methods of different channels run concurrently.
 pub trait Broker: Send + Sync + 'static {
-    /// Appends a message of at most [`MESSAGE_BYTES_MAX`], and returns its offset when the broker has confirmed it.
+    /// Appends a message of at most [`MESSAGE_BYTES_MAX`], and returns its offset when the broker has confirmed it. A large
+    /// one may first wait for earlier ones, and its deadline begins after that.
     fn append(&self, channel: Channel, message: Bytes)
     -> BoxFuture<'_, Result<u64, BrokerFailure>>;
 

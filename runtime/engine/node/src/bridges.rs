@@ -36,6 +36,10 @@ impl Bridges {
         }
     }
 
+    pub(crate) fn get(&self, group: &GroupName) -> Option<&BridgeStatus> {
+        self.0.get(group).map(Arc::as_ref)
+    }
+
     pub(crate) fn has_outbox(&self) -> bool {
         self.0.values().any(|bridge| bridge.flushes().is_some())
     }

@@ -4,7 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidings_actors::error::CallError;
 use tidings_actors::status::bridge::{bridge_group, bridge_name};
-use tidings_api::{BridgeDirection, BridgeInfo, BridgeState, CheckInfo, ServiceInfo, ServiceState};
+use tidings_actors::status::retries::RetryError;
+use tidings_api::{
+    BridgeDirection, BridgeInfo, BridgeState, CheckInfo, RetryRejectedInfo, RetryRejectedRequest,
+    ServiceInfo, ServiceState,
+};
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::reports::Scope;
 use tidings_types::name::GroupName;
@@ -38,6 +42,18 @@ impl Bridges<'_> {
         });
         let groups = self.admin.groups().infos(groups.await?, &view).await?;
         Ok(merge_bridges(of_nodes.bridges(), &groups))
+    }
+
+    /// Retries the next rejected messages of a bridge, with the settings that it has on this node.
+    ///
+    /// # Errors
+    /// If this node does not run such a bridge, or if the messages cannot be read or stored.
+    pub async fn retry_rejected(
+        self,
+        group: &GroupName,
+        request: RetryRejectedRequest,
+    ) -> Result<RetryRejectedInfo, RetryError> {
+        self.node.bridge(group).ok_or(RetryError::NoReader)?.retries().request(request).await
     }
 }
 
@@ -111,6 +127,7 @@ fn add(one: BridgeInfo, other: BridgeInfo) -> BridgeInfo {
         copied: newer.copied + older.copied,
         repeated: both(newer.repeated, older.repeated, u64::saturating_add),
         refused: newer.refused + older.refused,
+        retried: newer.retried + older.retried,
         ..newer
     }
 }

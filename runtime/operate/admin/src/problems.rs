@@ -431,7 +431,7 @@ pub(crate) fn unread_sources(
 
 /// Messages that a bridge could not copy, and the risks that it has found.
 fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
-    let BridgeInfo { name, direction, refused, warnings, recent_loss, .. } = bridge;
+    let BridgeInfo { name, direction, refused, retried, warnings, recent_loss, .. } = bridge;
     let group = bridge_group(name);
     let (one, many, origin) = if is_outbox(bridge) {
         ("row", "rows", "database")
@@ -456,8 +456,8 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
         });
     }
     // The events that a bridge could not write are dead letters.
-    if *direction == BridgeDirection::In && *refused > 0 {
-        let title = format!("{group} has rejected {}", count(*refused, one, many));
+    if *direction == BridgeDirection::In && refused > retried {
+        let title = format!("{group} has rejected {}", count(refused - retried, one, many));
         // Besides the ingress topics of a cell, only the bridges that serve topics at a broker have dots in their names.
         let place = if name.contains('.') && !group.starts_with(INGRESS_PREFIX) {
             "among the dead letters at the broker".to_owned()

@@ -58,6 +58,7 @@ no_data! {
     ResumedRunInfo,
     RetirementInfo,
     RetryInfo,
+    RetryRejectedInfo,
     SeekInfo,
     StateEditInfo,
     TopicChangeInfo,

@@ -117,6 +117,7 @@ handlers! {
     RestartService: AnyNode, supervisors::restart;
     ListInstances: AnyNode, cluster::instances;
     ListBridges: AnyNode, bridges::list;
+    RetryRejected: AnyNode, bridges::retry;
     ListSchedules: UpToDateNode, schedules::list;
     ShowSchedule: UpToDateNode, schedules::show;
     SetSchedule: UpToDateNode, schedules::set;

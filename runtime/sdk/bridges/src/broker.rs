@@ -15,15 +15,19 @@ use tidings_config::config::CellConfig;
 use tidings_types::cell::Cell;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
+use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::flow::Flow;
 use crate::message::Message;
 use crate::properties::BrokerProperties;
 use crate::source_offsets::{Extent, SourceOffsets};
 
-/// The time after which no more messages of a batch are sent. With the last confirmation, this is less than the time
-/// that a handler may take.
+/// The time after which no more messages of a batch are sent. With the last turn and its confirmation, this is less
+/// than the time that a handler may take.
 const SEND_TIME_MAX: Duration = Duration::from_secs(20);
+/// How long a message waits for its turn on the link.
+const TURN_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The fewest replicas that still have a majority without one of them.
 #[cfg(any(feature = "nats", feature = "kafka"))]
@@ -65,6 +69,8 @@ pub(crate) struct Bridge {
     /// The events that no queue was bound to.
     #[cfg(feature = "rabbitmq")]
     pub(crate) n_skipped: Arc<AtomicU64>,
+    /// The link to the broker, which all its writers share.
+    pub(crate) outgoing: Arc<Flow>,
     /// The status that operators see.
     pub(crate) status: Arc<BridgeStatus>,
 }
@@ -102,6 +108,7 @@ impl Bridge {
             full_queues: Arc::default(),
             #[cfg(feature = "rabbitmq")]
             n_skipped: Arc::default(),
+            outgoing: Arc::default(),
             status,
         }
     }
@@ -187,6 +194,9 @@ pub(crate) enum BrokerError {
     /// twice.
     #[error("an earlier event of its key was refused")]
     HeldBack,
+    /// Other messages have kept the link busy, so it was not sent. That is no failure.
+    #[error("the link to the broker is busy")]
+    Busy,
     /// The broker does not accept the message now.
     #[error("{0}")]
     Retryable(String),
@@ -209,6 +219,11 @@ impl BrokerError {
             _ => self.clone(),
         }
     }
+}
+
+/// Fails for a message that no broker may get.
+pub(crate) fn check_sendable(message: &Message) -> Result<(), BrokerError> {
+    message.error.clone().map_or(Ok(()), |reason| Err(BrokerError::Permanent(reason)))
 }
 
 /// Where a reader goes on whose positions are in the log.
@@ -289,7 +304,7 @@ pub(crate) trait Writer: Sized + Send + Sync + 'static {
     /// Whether all workers use one client.
     const IS_SHARED: bool = false;
     /// The timeout for one batch: longer than connecting, waiting for all confirmations, and the longest pause.
-    const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
+    const BATCH_TIMEOUT: Duration = Duration::from_secs(90);
 
     fn connect(bridge: &Bridge) -> impl Future<Output = Result<Self, BrokerError>> + Send;
 
@@ -308,6 +323,45 @@ pub(crate) enum InFlight {
     /// One message at a time, to find the message for which the broker closes the connection.
     One,
     OnePerKey,
+}
+
+/// Sends this many bytes once the link has capacity for them.
+pub(crate) async fn send_in_turn<T>(
+    outgoing: &Arc<Flow>,
+    n_bytes: usize,
+    sending: impl Future<Output = Result<T, BrokerError>>,
+) -> Result<T, BrokerError> {
+    let turn = timeout(TURN_WAIT_MAX, outgoing.reserve(n_bytes)).await;
+    let reservation = turn.map_err(|_| BrokerError::Busy)?;
+    let sent = sending.await;
+    reservation.end_with(&sent);
+    sent
+}
+
+/// Sends each message of a round in its turn. Those that wait are not sent to a connection that has failed meanwhile.
+#[cfg(any(feature = "nats", feature = "rabbitmq"))]
+pub(crate) async fn send_round_in_turns<'a, T, F: Future<Output = Result<T, BrokerError>>>(
+    outgoing: &Arc<Flow>,
+    round: Vec<&'a Message>,
+    send: impl Fn(&'a Message) -> F,
+) -> Vec<Result<T, BrokerError>> {
+    use std::sync::atomic::Ordering::Relaxed;
+
+    let has_ended = &AtomicBool::new(false);
+    let in_turn = |message: &'a Message| {
+        let sending = send(message);
+        send_in_turn(outgoing, message.n_bytes(), async move {
+            if has_ended.load(Relaxed) {
+                return Err(BrokerError::NotSent);
+            }
+            let sent = sending.await;
+            if sent.as_ref().is_err_and(BrokerError::ends_connection) {
+                has_ended.store(true, Relaxed);
+            }
+            sent
+        })
+    };
+    futures_util::future::join_all(round.into_iter().map(in_turn)).await
 }
 
 /// The messages of each key in order, with their index.
@@ -340,9 +394,7 @@ pub(crate) async fn send_by_key<'a, F: Future<Output = Vec<Result<Stored, Broker
         let (indexes, round): (Vec<_>, Vec<_>) =
             queues.iter_mut().take(round_max).filter_map(Iterator::next).unzip();
         if began.elapsed() >= SEND_TIME_MAX {
-            ended.get_or_insert(BrokerError::Unreachable(
-                "the broker confirms too slowly".to_owned(),
-            ));
+            ended.get_or_insert(BrokerError::Busy);
         }
         let sent = match &ended {
             None => send_round(round).await,

@@ -1,5 +1,6 @@
 //! The parts that the channels of cells have in common at NATS and at Kafka.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -8,11 +9,14 @@ use tidings_config::config::CellConfig;
 use tokio::time::timeout;
 
 use crate::broker::{BrokerError, REPLICAS_FOR_MAJORITY};
+use crate::flow::Flow;
 
 /// The name under which operators see the link among the bridges.
 pub(crate) const LINK_NAME: &str = "cell";
 /// The time for one method of a [`Broker`], which may have to connect and to create its channel.
 const DEADLINE: Duration = Duration::from_secs(10);
+/// The largest message that never waits for others. Calls, replies and the packs of a quiet partition are smaller.
+const CONTROL_BYTES_MAX: usize = 8 << 10;
 
 /// The client with which the link of a cell reaches its broker.
 pub(crate) trait CellBroker: Broker + Sized {
@@ -36,6 +40,29 @@ pub(crate) fn with_deadline<'a, T>(
     Box::pin(async move {
         let late = |_| BrokerFailure(format!("the broker did not answer within {DEADLINE:?}"));
         Ok(timeout(DEADLINE, request).await.map_err(late)??)
+    })
+}
+
+/// Whether a message of this size waits for its turn on the link, and takes the connection for such messages.
+pub(crate) const fn is_bulk(n_bytes: usize) -> bool {
+    n_bytes > CONTROL_BYTES_MAX
+}
+
+/// Appends a message once the link has capacity for it. Its deadline begins then.
+pub(crate) fn append_in_turn<'a>(
+    outgoing: &'a Arc<Flow>,
+    n_bytes: usize,
+    append: impl Future<Output = Result<u64, BrokerError>> + Send + 'a,
+) -> BoxFuture<'a, Result<u64, BrokerFailure>> {
+    let append = with_deadline(append);
+    if !is_bulk(n_bytes) {
+        return append;
+    }
+    Box::pin(async move {
+        let reservation = outgoing.reserve(n_bytes).await;
+        let appended = append.await;
+        reservation.end_with(&appended);
+        appended
     })
 }
 

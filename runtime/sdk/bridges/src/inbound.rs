@@ -6,6 +6,8 @@
 // In reading order.
 mod keys;
 
+mod key_forms;
+
 pub(crate) mod failure;
 
 mod registry;
@@ -16,13 +18,17 @@ pub(crate) mod decoder;
 
 mod events;
 
-mod reports;
+pub(crate) mod reports;
+
+mod originals;
 
 mod copied_types;
 
 mod appender;
 
 pub(crate) mod publishing;
+
+mod retrying;
 
 mod task;
 
@@ -33,6 +39,7 @@ use std::sync::Arc;
 
 use tidings_actors::service::ServiceSpec;
 use tidings_node::handle::NodeHandle;
+use tidings_node::handle::sources::ErasedKeys;
 use tracing::info;
 
 use crate::backoff::{Backoff, wall_ms};
@@ -48,7 +55,7 @@ use crate::turns::take_turn;
 
 /// The task that copies messages.
 pub(crate) fn spec<R: Reader>(bridge: Arc<Bridge>) -> ServiceSpec {
-    copy_task(bridge, |bridge, node| async move {
+    copy_task(bridge, R::BINDING, |bridge, node| async move {
         let types = CopiedTypes::default();
         tokio::select! {
             biased;
@@ -107,12 +114,20 @@ async fn copy<R: Reader>(
     } else {
         None
     };
-    let mut decoder = Decoder::new::<R>(bridge)?;
+    let mut decoder = Decoder::new(bridge, R::BINDING, R::HOLD_TIME)?;
     let resume = appender.as_mut().map(Appender::resume);
     let mut reader = Box::pin(R::connect(bridge, resume, backoff.has_failed())).await?;
     let broker_keeps_messages = reader.keeps_messages();
-    let ids = RecordIds::default();
-    let mut publishing = Publishing { bridge, node, topic, types, ids, broker_keeps_messages };
+    let mut publishing = Publishing {
+        bridge,
+        node,
+        topic,
+        types,
+        ids: RecordIds::default(),
+        erased: ErasedKeys::default(),
+        broker_keeps_messages,
+        hold_time: R::HOLD_TIME,
+    };
     if let Some(appender) = &mut appender {
         appender.broker_keeps_messages = broker_keeps_messages;
         appender.append(&[], &mut decoder, Vec::new()).await?;
@@ -132,7 +147,7 @@ async fn copy<R: Reader>(
             }
             None => tokio::select! {
                 biased;
-                published = publishing.publish::<R>(&mut decoder, &messages) => published?,
+                published = publishing.copy(&mut decoder, &messages) => published?,
                 error = reader.lost() => return Err(error.into()),
             },
         }

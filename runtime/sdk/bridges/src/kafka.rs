@@ -63,7 +63,11 @@ const COMMON: [(&str, &str); 5] = [
     // A producer would create a topic whose name is misspelled, or that an operator has deleted.
     ("allow.auto.create.topics", "false"),
 ];
-const CONSUMER: [(&str, &str); 9] = [
+/// The client drops a response that takes longer than `socket.timeout.ms`, and asks for the same again. Other requests
+/// wait behind it.
+const FETCH_BYTES: (&str, &str) = ("fetch.max.bytes", "2097152");
+const CONSUMER: [(&str, &str); 10] = [
+    FETCH_BYTES,
     ("auto.offset.reset", "earliest"),
     ("check.crcs", "true"),
     // Positions are stored here once the events are stored, and the client commits them.
@@ -153,6 +157,15 @@ fn client_config(connection: &ConnectionConfig, own: &[(&str, &str)]) -> ClientC
     for (name, value) in options {
         client.set(own_name(name), value.expose());
     }
+    // The client rejects a fetch size below the size of a message, and a producer's options can raise that.
+    let number = |value: &str| value.parse::<u64>().ok();
+    if own.contains(&FETCH_BYTES)
+        && !options.contains_key(FETCH_BYTES.0)
+        && let Some(message_bytes) = options.get("message.max.bytes")
+        && number(message_bytes.expose()) > number(FETCH_BYTES.1)
+    {
+        client.set(FETCH_BYTES.0, message_bytes.expose());
+    }
     client
 }
 
@@ -212,6 +225,15 @@ mod tests {
             assert_eq!((config.get(own), config.get(other)), (Some(value), None));
             connection.options.insert(own.to_owned(), Secret::new(value));
             assert!(check(&connection).unwrap_err().contains("the same setting"));
+        }
+    }
+
+    #[test]
+    fn a_fetch_can_hold_the_largest_message_of_the_options() {
+        for (message_bytes, fetch_bytes) in [("9000000", "9000000"), ("5000", FETCH_BYTES.1)] {
+            let mut connection = ConnectionConfig::default();
+            connection.options.insert("message.max.bytes".to_owned(), Secret::new(message_bytes));
+            assert_eq!(consumer_config(&connection, "g").get(FETCH_BYTES.0), Some(fetch_bytes));
         }
     }
 

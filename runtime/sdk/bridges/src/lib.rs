@@ -56,6 +56,9 @@ mod key_format;
 mod extra_headers;
 
 #[cfg(feature = "_client")]
+mod envelope;
+
+#[cfg(feature = "_client")]
 mod mapping;
 
 #[cfg(feature = "_client")]
@@ -71,6 +74,12 @@ mod record_ids;
 
 #[cfg(feature = "rabbitmq")]
 mod full_queues;
+
+#[cfg(feature = "_client")]
+mod window;
+
+#[cfg(feature = "_client")]
+mod flow;
 
 #[cfg(feature = "_client")]
 mod broker;

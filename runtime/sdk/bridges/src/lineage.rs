@@ -4,6 +4,7 @@
 //! input's ID, type and key, and deduplication would keep only one. So writers add a checksum header, which is copied
 //! along with the others and then no longer matches. It guards against accidents, not forgery.
 
+use serde::{Deserialize, Serialize};
 use tidings_cloudevents::attribute::{CONTENT_TYPE, ID, KEY, SOURCE, TYPE};
 use tidings_cloudevents::{CloudEvent, Header};
 use tidings_types::layout::headers::CAUSE;
@@ -29,7 +30,7 @@ impl Wire<'_> {
 }
 
 /// Hashes of a written message. They are separate, so that a reader can keep what a processor set on purpose.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Checksum {
     address: u32,
     content: u32,
@@ -71,8 +72,9 @@ impl Checksum {
     }
 }
 
-/// How far the attributes of a received message describe that message.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// How far the attributes of a received message describe that message. Reports store it as JSON.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum Lineage {
     /// It has no checksum, so its attributes are trusted.
     #[default]

@@ -52,11 +52,3 @@ pub(crate) fn types_of(headers: &[Header]) -> HeaderTypes<'_> {
     let mark = headers.iter().find(|(name, _)| name == HEADER_TYPES);
     mark.and_then(|(_, json)| serde_json::from_str(json).ok()).unwrap_or_default()
 }
-
-pub(crate) fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let byte = |pair| {
-        let pair = str::from_utf8(pair).ok().filter(|pair| pair.len() == 2)?;
-        u8::from_str_radix(pair, 16).ok()
-    };
-    text.as_bytes().chunks(2).map(byte).collect()
-}

@@ -8,8 +8,9 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use serde_json::Value;
 use tidings_api::time_text;
-use tidings_cloudevents::attribute::{ID, KEY, SOURCE, TIME, TYPE};
+use tidings_cloudevents::attribute::{ID, KEY, SOURCE, TIME, TYPE, VERSION};
 use tidings_cloudevents::{Binding, CloudEvent, Fields, Header, check_batch};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
@@ -56,7 +57,11 @@ pub(crate) struct Message {
     pub(crate) payload: Bytes,
     /// Whether the broker has delivered the message before, so that it may have been copied before.
     pub(crate) is_repeated: bool,
-    /// Why the message cannot become an event, if the client has found a reason.
+    /// Whether the broker has got it back so often that it may drop it soon.
+    pub(crate) is_nearly_dropped: bool,
+    /// Its place in a batch whose parts all have the same headers.
+    pub(crate) part_number: Option<usize>,
+    /// Why a received message cannot become an event, or why a message cannot be sent.
     pub(crate) error: Option<String>,
     /// Whether the message is meant for the broker, such as a schedule. It is acknowledged, and becomes no event.
     pub(crate) is_instruction: bool,
@@ -79,6 +84,13 @@ impl Message {
         let id = self.id.as_deref().unwrap_or_default();
         let kind = self.kind.as_deref().unwrap_or_default();
         Checksum::encode(wire, broker_id, id, kind, &self.key)
+    }
+
+    /// The bytes of its key, its headers and its payload, each of which can be large.
+    #[cfg(feature = "_client")]
+    pub(crate) fn n_bytes(&self) -> usize {
+        let headers = self.headers.iter().map(|(name, value)| name.len() + value.len());
+        self.key.len() + headers.sum::<usize>() + self.payload.len()
     }
 
     /// The value of the first header with this name.
@@ -129,6 +141,8 @@ pub(crate) struct Received {
     /// Whether the key is a subject or a routing key that no attribute or setting names as the key.
     pub(crate) is_key_an_address: bool,
     pub(crate) id_source: IdSource,
+    /// Its part of a batch, as a message of its own. A retry must not repeat the other parts.
+    pub(crate) part: Option<Box<Message>>,
     /// As in [`Message::time_ms`].
     time_ms: u64,
     duplicate_check: DuplicateCheck,
@@ -161,6 +175,22 @@ impl Received {
             return vec![Self::refused(message, error.to_string())];
         }
         let receive = |(mut event, number): (CloudEvent, usize)| {
+            let usual_id = if is_batch { format!("{id}:{number}") } else { id.to_owned() };
+            let mut part = None;
+            if is_batch {
+                let mut alone = event.clone();
+                if message.is_id_shared {
+                    alone.attributes.remove(ID);
+                }
+                alone.set_default(ID, &usual_id);
+                let (headers, payload) = binding.write(alone);
+                part = Some(Box::new(Message {
+                    headers,
+                    payload,
+                    is_id_shared: false,
+                    ..message.clone()
+                }));
+            }
             message.lineage.remove_inherited_attributes(&mut event);
             if message.is_id_shared || overrides.id.is_some() {
                 event.attributes.remove(ID);
@@ -179,10 +209,11 @@ impl Received {
             };
             let is_key_an_address =
                 binding.key_header != Some(headers::KAFKA_KEY) && event.attribute(KEY).is_none();
-            event.set_default(ID, &if is_batch { format!("{id}:{number}") } else { id.to_owned() });
+            event.set_default(ID, &usual_id);
             complete(&mut event, message, binding, defaults);
             let mut received = Self::new(message, event.into_fields(), id_source);
             received.is_key_an_address = is_key_an_address;
+            received.part = part;
             if let Some(check) = overrides.duplicate_check {
                 received.duplicate_check = check;
             }
@@ -223,6 +254,7 @@ impl Received {
             time_ms: message.time_ms,
             has_key_of_broker: !message.key.is_empty() && fields.key == message.key,
             is_key_an_address: false,
+            part: None,
             id_source,
             fields,
         }
@@ -290,15 +322,26 @@ fn without_inherited_properties<'a>(message: &'a Message, binding: &Binding) -> 
         if lineage.is_type_inherited(message.kind.as_deref()) {
             message.kind = None;
         }
+        let declares_envelope = |(name, value): &Header| {
+            name.eq_ignore_ascii_case(binding.content_type)
+                && value.starts_with("application/cloudevents")
+        };
         // Read as an envelope, a plain result would lose its payload.
-        if !str::from_utf8(&message.payload).is_ok_and(|text| text.contains("\"specversion\"")) {
-            message.headers.retain(|(name, value)| {
-                !(name.eq_ignore_ascii_case(binding.content_type)
-                    && value.starts_with("application/cloudevents"))
-            });
+        if message.headers.iter().any(declares_envelope) && !is_envelope(&message.payload) {
+            message.headers.retain(|header| !declares_envelope(header));
         }
     }
     Cow::Owned(message)
+}
+
+/// Whether a payload is a CloudEvent in JSON, or a batch of them.
+fn is_envelope(payload: &[u8]) -> bool {
+    let is_event = |value: &Value| value.get(VERSION).is_some();
+    match serde_json::from_slice(payload) {
+        Ok(Value::Array(batch)) => batch.first().is_some_and(is_event),
+        Ok(value) => is_event(&value),
+        Err(_) => false,
+    }
 }
 
 /// Gives an event the attributes that it lacks. Where an attribute overrules the broker's own key or id,
@@ -533,6 +576,26 @@ mod tests {
         assert!(
             matches!(&*received, [only] if only.check().unwrap_err().contains("exceeds 1048576"))
         );
+    }
+
+    #[test]
+    fn a_derived_result_that_only_mentions_specversion_keeps_its_payload() {
+        let result = r#"{"input":{"specversion":"1.0"},"data":7}"#;
+        let payload_of = |payload| {
+            let message = Message { lineage: Lineage::Derived, ..envelope(json::ONE, payload) };
+            Received::one(&message, &KAFKA, DEFAULTS).fields.payload
+        };
+        assert_eq!(payload_of(result), result);
+        assert_eq!(payload_of(r#"{"specversion":"1.0","data":7}"#), "7");
+    }
+
+    #[test]
+    fn an_event_of_a_batch_can_be_read_again_alone() {
+        let batch = envelope(json::BATCH, r#"[{"id":"a","data":1}, {"data":2}]"#);
+        for received in Received::all(&batch, &KAFKA, DEFAULTS) {
+            let again = Received::one(received.part.as_ref().unwrap(), &KAFKA, DEFAULTS);
+            assert_eq!(again.event(), received.event());
+        }
     }
 
     #[test]

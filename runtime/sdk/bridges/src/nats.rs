@@ -36,6 +36,8 @@ mod consumer;
 
 mod ingress;
 
+mod lane;
+
 mod partitions;
 
 mod positions;
@@ -51,8 +53,6 @@ mod tail;
 mod target;
 
 mod unreadable;
-
-mod window;
 
 mod writer;
 
@@ -167,7 +167,6 @@ impl Reader for NatsReader {
             pin_timeout: PIN_TIMEOUT,
             is_out_of_order: false,
             unacked_max: UNACKED_MAX,
-            n_readers: 1,
         };
         let connection = connect_for_reading(bridge).await?;
         let opening = Self::open(bridge, connection.clone(), source, resume, has_failed);
@@ -231,7 +230,7 @@ impl NatsReader {
         let last_read = bridge.last_read.load(Ordering::Relaxed);
         let delivered =
             if last_read <= stream.cached_info().state.last_sequence { last_read } else { 0 };
-        let pulls = Pulls::open(&connection, &consumer, source.n_readers).await?;
+        let pulls = Pulls::open(&connection, &consumer).await?;
         bridge.status.repeated(0);
         Ok(Self {
             connection,
@@ -279,7 +278,6 @@ impl NatsReader {
         let mut n_pending = 0;
         let mut last_sequence = 0;
         for message in batch? {
-            let message = jetstream::Message { message, context: self.connection.context.clone() };
             let info = message.info().map_err(unreachable)?;
             if self.is_next(&message, &info).await? {
                 n_pending = info.pending;

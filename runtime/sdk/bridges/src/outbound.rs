@@ -27,6 +27,7 @@ use tracing::info;
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer};
+use crate::envelope;
 use crate::extra_headers::add_extra_headers;
 use crate::message::Message;
 use crate::record_ids::content_hash;
@@ -264,7 +265,7 @@ impl<W: Writer> Sender<W> {
     pub(crate) async fn send(&mut self, batch: &[Event]) -> Vec<Result<Stored, BrokerError>> {
         let config = &self.bridge.config;
         let message_of = |event: &Event| {
-            let mut message = Message::of(&event.as_new(), &config.topic, &W::BINDING);
+            let mut message = envelope::message_of(&event.as_new(), config, &W::BINDING);
             message.content_hash = match event.check {
                 DuplicateCheck::Id => Some(event.type_and_key_hash()),
                 check => content_hash(&event.as_new(), check),
@@ -335,9 +336,9 @@ impl<W: Writer> Sender<W> {
                 *sent = Err(error.as_ref().clone());
             }
         }
-        if let Some(Err(refusal)) =
-            sent.iter().find(|sent| sent.as_ref().is_err_and(|error| !error.ends_connection()))
-        {
+        let is_refusal =
+            |error: &BrokerError| !error.ends_connection() && *error != BrokerError::Busy;
+        if let Some(Err(refusal)) = sent.iter().find(|sent| sent.as_ref().is_err_and(is_refusal)) {
             self.bridge.status.event_failed(&refusal.to_string(), wall_ms());
         }
         sent

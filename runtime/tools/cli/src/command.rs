@@ -226,7 +226,7 @@ pub(crate) enum Command {
     /// Credentials and roles: create, list, allow, deny, rotate, revoke, audit
     #[command(subcommand)]
     Credential(credential::Command),
-    /// Bridges to brokers, outboxes and webhooks: list, show, pause, resume, set up
+    /// Bridges to brokers, outboxes and webhooks: list, show, pause, resume, retry, set up
     #[command(subcommand)]
     Bridge(bridge::Command),
     /// Dead letters: events a service could not handle

@@ -2,12 +2,8 @@
 //!
 //! A signal to the process group is not enough: each process of PostgreSQL, for example, leads a group of its own.
 
-use std::fs;
-use std::process::Command;
-
 use rustix::process::{Pid, Signal, getpid, kill_process};
-
-use crate::node_lock::state_and_parent;
+use sysinfo::{Process, ProcessRefreshKind, ProcessStatus, ProcessesToUpdate, System};
 
 /// Sends SIGKILL to all descendants of this process.
 pub fn kill_descendants() {
@@ -41,23 +37,23 @@ pub(crate) fn signal(root: Pid, signal: Signal) -> Vec<Pid> {
 
 /// Each process of this machine, with its parent.
 fn parents() -> Vec<(Pid, Pid)> {
-    let pairs = if cfg!(target_os = "linux") { parents_in_proc() } else { parents_by_ps() };
-    let pid = |number: u32| Pid::from_raw(number.try_into().ok()?);
-    pairs.into_iter().filter_map(|(child, parent)| pid(child).zip(pid(parent))).collect()
+    let pid = |pid: sysinfo::Pid| Pid::from_raw(pid.as_u32().try_into().ok()?);
+    let pair = |process: &Process| pid(process.pid()).zip(pid(process.parent()?));
+    look_at(ProcessesToUpdate::All).processes().values().filter_map(pair).collect()
 }
 
-fn parents_in_proc() -> Vec<(u32, u32)> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    pids.filter_map(|pid| Some((pid, state_and_parent(pid)?.1))).collect()
+/// Returns `None` if there is no such process.
+pub(crate) fn status_and_parent(pid: u32) -> Option<(ProcessStatus, Option<u32>)> {
+    let pid = sysinfo::Pid::from_u32(pid);
+    let system = look_at(ProcessesToUpdate::Some(&[pid]));
+    let process = system.process(pid)?;
+    Some((process.status(), process.parent().map(sysinfo::Pid::as_u32)))
 }
 
-fn parents_by_ps() -> Vec<(u32, u32)> {
-    let output = Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output();
-    let output = output.map(|output| output.stdout).unwrap_or_default();
-    let pair = |line: &str| {
-        let (child, parent) = line.trim().split_once(' ')?;
-        Some((child.parse().ok()?, parent.trim().parse().ok()?))
-    };
-    String::from_utf8_lossy(&output).lines().filter_map(pair).collect()
+fn look_at(processes: ProcessesToUpdate<'_>) -> System {
+    let mut system = System::new();
+    // Otherwise, each thread would count as a child of its process.
+    let without_threads = ProcessRefreshKind::nothing().without_tasks();
+    system.refresh_processes_specifics(processes, true, without_threads);
+    system
 }

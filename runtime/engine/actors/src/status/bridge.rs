@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use crate::status::flushes::Flushes;
+use crate::status::retries::Retries;
 
 /// Seconds over which the rate is averaged.
 const RATE_SAMPLES: usize = 10;
@@ -37,6 +38,7 @@ pub struct BridgeStatus {
     is_paused: watch::Sender<bool>,
     /// Only an outbox has them.
     flushes: Option<Arc<Flushes>>,
+    retries: Retries,
 }
 
 #[derive(Debug, Default)]
@@ -73,7 +75,12 @@ impl BridgeStatus {
     pub fn new(info: BridgeInfo) -> Self {
         let info = BridgeInfo { state: BridgeState::Idle, ..info };
         let report = Mutex::new(Report { info, ..Report::default() });
-        Self { report, is_paused: watch::Sender::new(false), flushes: None }
+        Self {
+            report,
+            is_paused: watch::Sender::new(false),
+            flushes: None,
+            retries: Retries::default(),
+        }
     }
 
     /// The status of an outbox, whose relay serves these flushes.
@@ -84,6 +91,11 @@ impl BridgeStatus {
     /// The flushes of an outbox; `None` for any other bridge.
     pub fn flushes(&self) -> Option<&Flushes> {
         self.flushes.as_deref()
+    }
+
+    /// The requests to retry its rejected messages.
+    pub const fn retries(&self) -> &Retries {
+        &self.retries
     }
 
     /// Notes that the broker answers. The number of events to copy that it reported earlier may be out of date.
@@ -202,6 +214,11 @@ impl BridgeStatus {
     /// Replaces that count, for a source that keeps its refused messages until an operator deals with them.
     pub fn set_refused(&self, n_messages: u64) {
         self.report.lock().info.refused = n_messages;
+    }
+
+    /// Notes that this many of the refused messages need no more attention.
+    pub fn set_retried(&self, n_messages: u64) {
+        self.report.lock().info.retried = n_messages;
     }
 
     /// Sets the number of messages to copy, as the broker reports it. `None` if another node copies

@@ -10,8 +10,6 @@ use tidings_types::layout::headers;
 pub(super) const TRACEPARENT: &str = "traceparent";
 pub(super) const TRACESTATE: &str = "tracestate";
 
-/// A one in each byte. Eight digits are converted at once, as the bytes of one number.
-const ONES: u64 = 0x0101_0101_0101_0101;
 /// Two lengths, the name and the value.
 const HEADER_BYTES: usize = 4 + TRACEPARENT.len() + 55;
 
@@ -22,52 +20,26 @@ pub(super) fn parse(value: &[u8]) -> Option<SpanContext> {
     let (span, rest) = rest.strip_prefix(b"-")?.split_first_chunk::<16>()?;
     let &[b'-', b'0', flags @ b'0'..=b'3'] = rest else { return None };
     let context = SpanContext::new(
-        TraceId::from(from_hex(trace)?),
-        SpanId::from(from_hex(span)? as u64),
+        TraceId::from_bytes(const_hex::decode_to_array(trace).ok()?),
+        SpanId::from_bytes(const_hex::decode_to_array(span).ok()?),
         TraceFlags::new(flags - b'0') & TraceFlags::SAMPLED,
         true,
         TraceState::NONE,
     );
-    context.is_valid().then_some(context)
+    // The standard allows only lowercase digits.
+    let has_uppercase = value.iter().any(u8::is_ascii_uppercase);
+    (context.is_valid() && !has_uppercase).then_some(context)
 }
 
 /// Returns these encoded headers, followed by the `traceparent` of a span that is not sampled.
 pub(super) fn append_unsampled(encoded: &[u8], trace: TraceId, span: SpanId) -> Vec<u8> {
     let mut value = *b"00-00000000000000000000000000000000-0000000000000000-00";
-    write_hex(&trace.to_bytes(), &mut value[3..35]);
-    write_hex(&span.to_bytes(), &mut value[36..52]);
+    const_hex::encode_to_slice(trace.to_bytes(), &mut value[3..35]).expect("32 digits fit");
+    const_hex::encode_to_slice(span.to_bytes(), &mut value[36..52]).expect("16 digits fit");
     let mut extended = Vec::with_capacity(encoded.len() + HEADER_BYTES);
     extended.extend_from_slice(encoded);
     headers::put(&mut extended, TRACEPARENT, str::from_utf8(&value).expect("digits are ASCII"));
     extended
-}
-
-/// Reads 16 or 32 digits.
-fn from_hex(digits: &[u8]) -> Option<u128> {
-    digits.as_chunks::<8>().0.iter().try_fold(0_u128, |number, &digits| {
-        let digits = u64::from_be_bytes(digits);
-        let nibbles = ((digits & (0xf * ONES)) + 9 * ((digits >> 6) & ONES)) & (0xf * ONES);
-        let bytes = (nibbles | (nibbles >> 4)) & 0x00ff_00ff_00ff_00ff;
-        let halves = (bytes | (bytes >> 8)) & 0x0000_ffff_0000_ffff;
-        let word = (halves | (halves >> 16)) & 0xffff_ffff;
-        // Any other character comes back as a digit, and so differs.
-        (digits_of(nibbles) == digits).then_some((number << 32) | u128::from(word))
-    })
-}
-
-fn write_hex(id: &[u8], digits: &mut [u8]) {
-    for (&word, digits) in id.as_chunks::<4>().0.iter().zip(digits.as_chunks_mut::<8>().0) {
-        let word = u64::from(u32::from_be_bytes(word));
-        let halves = (word | (word << 16)) & 0x0000_ffff_0000_ffff;
-        let bytes = (halves | (halves << 8)) & 0x00ff_00ff_00ff_00ff;
-        *digits = digits_of((bytes | (bytes << 4)) & (0xf * ONES)).to_be_bytes();
-    }
-}
-
-/// Turns each byte, which is below 16, into its digit.
-fn digits_of(nibbles: u64) -> u64 {
-    let above_nine = ((nibbles + 6 * ONES) >> 4) & ONES;
-    nibbles + u64::from(b'0') * ONES + u64::from(b'a' - b'9' - 1) * above_nine
 }
 
 #[cfg(test)]

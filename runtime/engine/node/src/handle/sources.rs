@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tidings_actors::error::CommandError;
+use tidings_actors::status::bridge::BridgeStatus;
 use tidings_state_machine::Source;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::CommandReply;
@@ -96,6 +97,11 @@ impl SourceBatch {
 }
 
 impl NodeHandle {
+    /// The status of a bridge that this node runs.
+    pub fn bridge(&self, group: &GroupName) -> Option<&BridgeStatus> {
+        self.parts.bridges.get(group)
+    }
+
     /// How far the cluster has stored the events of a source; position 0 if it has none.
     ///
     /// # Errors

@@ -152,7 +152,7 @@ fn allowed(route: Route) -> &'static str {
         ChangeTopic | RemoveTopic | RemoveSchemas | ChangeService | RemoveService
         | PauseService | ResumeService | Seek | Unsubscribe | ForgetType | Retry | SetState
         | RemoveState | ResetState | AddDeadLetter | EditDeadLetter | Redrive | Discard
-        | ResumeRun | RestartRun | RestartService => "owner",
+        | ResumeRun | RestartRun | RestartService | RetryRejected => "owner",
         ExportState | ExportEvents | ExportRows | ExportEntries | ExportRetractions | Erase
         | SetSchedule | RemoveSchedule | RunSchedule | ListCredentials | CreateCredential
         | ShowCredential | RevokeCredential | SetPermissions | SetExpiry | RotateCredential

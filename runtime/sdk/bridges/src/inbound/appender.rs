@@ -14,15 +14,15 @@ use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::{EventTiming, ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers;
-use tracing::warn;
 
 use crate::backoff::wall_ms;
 use crate::broker::{Bridge, Reader, Resume};
 use crate::inbound::copied_types::CopiedTypes;
 use crate::inbound::decoder::{DECODED_BYTES_MAX, Decoder, decoded_bytes};
-use crate::inbound::events::{check_schemas, kept_payload};
+use crate::inbound::events::check_schemas;
 use crate::inbound::failure::Failure;
-use crate::inbound::reports;
+use crate::inbound::originals::Rejection;
+use crate::inbound::reports::{self, log_rejection};
 use crate::message::{IdSource, Message, Received};
 use crate::record_ids::RecordIds;
 use crate::refusal;
@@ -113,7 +113,7 @@ impl<'a> Appender<'a> {
         for loss in self.source_offsets.take_losses() {
             // The status shows the loss too.
             if reports::has_capacity(self.bridge, &self.node.publisher()).await? {
-                self.push_report(&self.bridge.config.read, &loss, &Fields::default()).await?;
+                self.push_loss(&loss).await?;
             }
             self.uncommitted.losses.push(loss);
         }
@@ -161,7 +161,7 @@ impl<'a> Appender<'a> {
             match received.check() {
                 _ if is_erased => {}
                 Ok(()) => self.push_event(received).await?,
-                Err(reason) => self.push_refused(&received, &reason).await?,
+                Err(reason) => self.push_rejection(Rejection { reason, received, message }).await?,
             }
             self.source_offsets.set_stored(message, n_stored);
         }
@@ -183,41 +183,32 @@ impl<'a> Appender<'a> {
         Ok(())
     }
 
-    async fn push_refused(&mut self, received: &Received, reason: &str) -> Result<(), Failure> {
-        let Received { position, fields, .. } = received;
-        warn!(bridge = self.bridge.name, position, reason, "message cannot become an event");
-        if self.broker_keeps_messages
-            && !reports::has_capacity(self.bridge, &self.node.publisher()).await?
-        {
-            self.uncommitted.n_refused += 1;
-            return Ok(());
+    async fn push_rejection(&mut self, rejection: Rejection<'_>) -> Result<(), Failure> {
+        log_rejection(self.bridge, &rejection.reason, &rejection.received);
+        let publisher = self.node.publisher();
+        if !self.broker_keeps_messages || reports::has_capacity(self.bridge, &publisher).await? {
+            let topic = publisher.topic(&self.bridge.refused_topic()).await?;
+            let mut id = [0; ID_BYTES];
+            let time_ms = self.node.wall_ms();
+            let id = publisher.new_id(time_ms, &mut id);
+            for event in rejection.into_events(&self.bridge.config.topic, id) {
+                self.push(topic, &event.as_new(time_ms), DuplicateCheck::Off).await?;
+            }
         }
-        let topic = self.push_report(position, reason, fields).await?;
         self.uncommitted.n_refused += 1;
-        let mut id = [0; ID_BYTES];
-        let time_ms = self.node.wall_ms();
-        match kept_payload(received, self.node.publisher().new_id(time_ms, &mut id), time_ms) {
-            Some(event) => self.push(topic, &event, DuplicateCheck::Off).await,
-            None => Ok(()),
-        }
+        Ok(())
     }
 
-    /// Adds a report to the topic for refused messages, and returns that topic.
-    async fn push_report(
-        &mut self,
-        position: &str,
-        reason: &str,
-        fields: &Fields,
-    ) -> Result<TopicId, Failure> {
+    async fn push_loss(&mut self, loss: &str) -> Result<(), Failure> {
+        let Bridge { config, .. } = self.bridge;
         let publisher = self.node.publisher();
         let mut id = [0; ID_BYTES];
         let time_ms = self.node.wall_ms();
         let topic = publisher.topic(&self.bridge.refused_topic()).await?;
-        let report =
-            refusal::report(position, &self.bridge.config.topic, reason, fields).to_string();
-        let event = refusal::event(publisher.new_id(time_ms, &mut id), time_ms, &report, fields);
-        self.push(topic, &event, DuplicateCheck::Off).await?;
-        Ok(topic)
+        let fields = Fields::default();
+        let report = refusal::report(&config.read, &config.topic, loss, &fields).to_string();
+        let event = refusal::event(publisher.new_id(time_ms, &mut id), time_ms, &report, &fields);
+        self.push(topic, &event, DuplicateCheck::Off).await
     }
 
     /// Adds an event to the batch. Commits a full batch first, whose source offsets have not passed this event.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use serde_json::value::RawValue;
+use tidings_cloudevents::Binding;
 use tidings_config::config::BridgeConfig;
 use tidings_config::mapping::{Location, MessageFormat, ProtobufIndexes};
 use tidings_registry::{
@@ -15,7 +16,7 @@ use tidings_types::limits::EVENT_BYTES_MAX;
 use tokio::time::timeout;
 
 use crate::backoff::{Backoff, wall_ms};
-use crate::broker::{Bridge, Reader};
+use crate::broker::Bridge;
 use crate::inbound::failure::{Failure, interrupted};
 use crate::inbound::registry::{self, Registry};
 use crate::inbound::unpacking::{advice_to_unpack, unpack};
@@ -39,7 +40,7 @@ pub(super) struct Decoder<'a> {
     bridge: &'a Bridge,
     mapping: Mapping<'a>,
     registry: Option<Registry>,
-    /// See [`Reader::HOLD_TIME`].
+    /// How long a message waits for the registry.
     hold_time: Duration,
     /// Whether the status still has capacity for advice about a message that was not decoded.
     can_advise: bool,
@@ -57,12 +58,16 @@ pub(crate) fn check(config: &BridgeConfig) -> Result<(), String> {
 }
 
 impl<'a> Decoder<'a> {
-    pub(super) fn new<R: Reader>(bridge: &'a Bridge) -> Result<Self, Failure> {
-        let mapping = Mapping::new(&bridge.config, R::BINDING, bridge.group().as_str().to_owned());
+    pub(super) fn new(
+        bridge: &'a Bridge,
+        binding: Binding,
+        hold_time: Duration,
+    ) -> Result<Self, Failure> {
+        let mapping = Mapping::new(&bridge.config, binding, bridge.group().as_str().to_owned());
         let registry = open_registry(&bridge.config).map_err(Failure::Registry)?;
         // A cell has no settings for decoding.
         let can_advise = bridge.cell.is_none() && bridge.status.info(wall_ms()).note.is_none();
-        Ok(Self { bridge, mapping, registry, hold_time: R::HOLD_TIME, can_advise })
+        Ok(Self { bridge, mapping, registry, hold_time, can_advise })
     }
 
     /// The events of a message. It fails only if the registry stays away for as long as the reader can hold a message.
@@ -111,33 +116,37 @@ impl<'a> Decoder<'a> {
         let parts = match unpack(message, self.mapping.binding()) {
             Ok(Some(parts)) => parts,
             Ok(None) => return self.events_of_plain(message).await,
-            Err(reason) => {
-                let value = Body::raw(message.payload.clone());
-                let content = Content { message, key: Body::default(), value };
-                return Ok(vec![self.mapping.refused(&content, reason)]);
-            }
+            Err(reason) => return Ok(vec![self.refused(message, reason)]),
         };
         let mut events = Vec::new();
-        let id_from = &self.bridge.config.id_from;
-        let is_id_in_part = matches!(id_from, Some(Location::Value(_) | Location::Payload(_)));
-        for (number, part) in (1..).zip(&parts) {
+        for part in &parts {
             for mut received in self.events_of_plain(part).await? {
-                // All parts of a batch have the same headers.
-                if parts.len() > 1 && !is_id_in_part && received.id_source != IdSource::Position {
-                    received.fields.id = format!("{}:{number}", received.fields.id);
-                }
-                // The report may be the only copy, and only the original is sure to fit into it.
-                if let Err(reason) = received.check()
-                    && received.fields.payload.len() > message.payload.len()
-                {
-                    let key = received.fields.key;
-                    received = Received::refused(message, reason);
-                    received.fields.key = key;
+                if part.part_number.is_some() {
+                    received.part.get_or_insert_with(|| Box::new(part.clone()));
                 }
                 events.push(received);
             }
         }
         Ok(events)
+    }
+
+    /// A message that is rejected before it is decoded.
+    pub(super) fn refused(&self, message: &Message, reason: String) -> Received {
+        let value = Body::raw(message.payload.clone());
+        self.mapping.refused(&Content { message, key: Body::default(), value }, reason)
+    }
+
+    /// Gives the parts of a batch their own IDs, although all have the same headers.
+    fn number_ids(&self, message: &Message, events: &mut [Received]) {
+        let Some(number) = message.part_number else { return };
+        if matches!(self.bridge.config.id_from, Some(Location::Value(_) | Location::Payload(_))) {
+            return;
+        }
+        for received in
+            events.iter_mut().filter(|received| received.id_source != IdSource::Position)
+        {
+            received.fields.id = format!("{}:{number}", received.fields.id);
+        }
     }
 
     async fn events_of_plain(&mut self, message: &Message) -> Result<Vec<Received>, Unavailable> {
@@ -151,7 +160,9 @@ impl<'a> Decoder<'a> {
         match self.decode(&mut content).await {
             Ok(()) => {
                 self.advise(&content);
-                Ok(self.mapping.events(&content))
+                let mut events = self.mapping.events(&content);
+                self.number_ids(&message, &mut events);
+                Ok(events)
             }
             Err(NotDecoded::Refuse(reason)) => Ok(vec![self.mapping.refused(&content, reason)]),
             Err(NotDecoded::Wait(unavailable)) => Err(unavailable),
@@ -302,25 +313,19 @@ fn body_of(decoded: Decoded) -> Body {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read;
-
-    use flate2::Compression;
-    use flate2::read::GzEncoder;
-    use tidings_cloudevents::Binding;
-
     use super::*;
 
     async fn events(headers: &[(&str, &str)], payload: Vec<u8>) -> Vec<Received> {
+        let headers = headers.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
+        let payload = payload.into();
+        events_of(&Message { headers: headers.collect(), payload, ..Message::default() }).await
+    }
+
+    async fn events_of(message: &Message) -> Vec<Received> {
         let config = BridgeConfig { r#type: "a.v1".to_owned(), ..BridgeConfig::default() };
         let bridge = Bridge::new("in".to_owned(), config);
-        let headers = headers.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
-        let message =
-            Message { headers: headers.collect(), payload: payload.into(), ..Message::default() };
-        let mapping = Mapping::new(&bridge.config, Binding::NATS, "bridge.in".to_owned());
-        let hold_time = Duration::ZERO;
-        let mut decoder =
-            Decoder { bridge: &bridge, mapping, registry: None, hold_time, can_advise: false };
-        decoder.events(&message).await.unwrap()
+        let mut decoder = Decoder::new(&bridge, Binding::NATS, Duration::ZERO).unwrap();
+        decoder.events(message).await.unwrap()
     }
 
     #[tokio::test]
@@ -331,12 +336,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_message_that_is_too_large_after_decompression_is_reported_as_it_came() {
-        let mut compressed = Vec::new();
-        let plain = vec![b'1'; 2 * EVENT_BYTES_MAX];
-        GzEncoder::new(&*plain, Compression::fast()).read_to_end(&mut compressed).unwrap();
-        let [refused] =
-            events(&[("Content-Encoding", "gzip")], compressed.clone()).await.try_into().unwrap();
-        assert!(refused.is_refused() && refused.fields.payload == compressed);
+    async fn a_part_of_a_batch_keeps_its_id_when_it_is_read_alone() {
+        let headers = [("springBatchFormat", "lengthHeader4"), ("ce-id", "m")];
+        let [_, second] = events(&headers, b"\0\0\0\x017".repeat(2)).await.try_into().unwrap();
+        let [again] = events_of(second.part.as_ref().unwrap()).await.try_into().unwrap();
+        assert_eq!(again.fields, second.fields);
     }
 }

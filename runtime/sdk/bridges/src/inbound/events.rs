@@ -1,25 +1,20 @@
-//! Checks the events of a bridge, and keeps the payloads of those that are refused.
+//! Checks the events of a bridge before they are stored.
 
 use serde_json::Value;
 use tidings_actors::error::CommandError;
 use tidings_api::FieldError;
 use tidings_cloudevents::Fields;
 use tidings_node::handle::NodeHandle;
-use tidings_types::erasure::UNKNOWN_KEY_PREFIX;
-use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers;
 
 use crate::broker::Bridge;
 use crate::inbound::copied_types::CopiedTypes;
 use crate::inbound::failure::Failure;
+use crate::inbound::key_forms::reject_lookalikes;
 use crate::inbound::keys::KeyGuard;
 use crate::mapping::content::advice_to_decode;
 use crate::message::Received;
-use crate::refusal::{self, REFUSED_BYTES_MAX};
-
-/// Event type for the whole payload of a refused message, if its report has only the start.
-const REFUSED_PAYLOAD_KIND: &str = "tidings.refused_payload.v1";
 
 /// Refuses the events that do not match their schema, fills in missing keys, and marks unchecked ones.
 pub(super) async fn check_schemas(
@@ -29,13 +24,8 @@ pub(super) async fn check_schemas(
     types: &CopiedTypes,
     mut events: Vec<&mut Received>,
 ) -> Result<(), Failure> {
-    events.retain_mut(|received| {
-        let is_valid = received.check().is_ok();
-        if !is_valid {
-            give_key_to_report(received);
-        }
-        is_valid
-    });
+    events.retain(|received| received.check().is_ok());
+    reject_lookalikes(bridge, node, topic, &mut events).await?;
     let unchecked: Vec<_> = events.iter().map(|received| received.event_to_check()).collect();
     let checked = node.check_events(topic, &unchecked, usize::MAX, None).await?;
     let mut has_noted = false;
@@ -59,7 +49,6 @@ pub(super) async fn check_schemas(
                 reason = format!("{reason}. {advice}");
             }
             received.refuse(reason);
-            give_key_to_report(received);
         }
     }
     let mut guard = KeyGuard::new(bridge, node, topic);
@@ -75,14 +64,6 @@ pub(super) async fn check_schemas(
         }
     }
     Ok(())
-}
-
-/// A refused message without a key may still have the data of a key. Erasures name its report, and this key lets an
-/// operator erase it.
-fn give_key_to_report(refused: &mut Received) {
-    if refused.fields.key.is_empty() {
-        refused.fields.key = format!("{UNKNOWN_KEY_PREFIX}{}", refused.position);
-    }
 }
 
 /// Adds to the reason of a refusal how the payload could have been decoded.
@@ -107,19 +88,6 @@ fn advice_for_null(errors: &[FieldError], payload: &[u8]) -> Option<String> {
          (in Go, tag a nil slice or map with omitempty)",
         error.pointer
     ))
-}
-
-/// The event that keeps a payload which is too long for its report, if it fits. The broker may have no other copy.
-/// It follows its report, and has the same key.
-pub(super) fn kept_payload<'a>(
-    received: &'a Received,
-    id: &'a str,
-    time_ms: u64,
-) -> Option<NewEvent<'a>> {
-    let key = refusal::key_of(&received.fields);
-    let payload = &received.fields.payload;
-    let event = NewEvent { id, kind: REFUSED_PAYLOAD_KIND, key, time_ms, headers: b"", payload };
-    (payload.len() > REFUSED_BYTES_MAX && event.check().is_ok()).then_some(event)
 }
 
 #[cfg(test)]

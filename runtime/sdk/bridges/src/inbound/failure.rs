@@ -3,7 +3,9 @@
 use thiserror::Error;
 use tidings_actors::error::CommandError;
 use tidings_core::error::PublishError;
+use tidings_node::error::ReadError;
 use tidings_types::codec::DecodeError;
+use tidings_types::offset::Offset;
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, BrokerError};
@@ -25,6 +27,10 @@ pub(crate) enum Failure {
     SourceOffsets(#[from] DecodeError),
     #[error("the broker has replaced messages that were read")]
     Rewound,
+    #[error("reading reports: {0}")]
+    Reports(#[from] ReadError),
+    #[error("the report at offset {0} is not stored completely yet; try again later")]
+    UnfinishedReport(Offset),
     #[error(transparent)]
     Key(Box<HeldMessage>),
 }

@@ -33,7 +33,7 @@ const EMPTY_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The task that reads an ingress topic on the leader.
 pub(crate) fn spec<R: Reader>(bridge: Arc<Bridge>) -> ServiceSpec {
-    copy_task(bridge, |bridge, node| async move {
+    copy_task(bridge, R::BINDING, |bridge, node| async move {
         loop {
             let copying = Box::pin(copy_for_ever::<R>(&bridge, &node));
             take_turn(&bridge.status, &node, copying).await;
@@ -77,7 +77,7 @@ async fn copy<R: Reader>(
 
     let types = CopiedTypes::default();
     let mut appender = Appender::open::<R>(bridge, node, topic, &types, source).await?;
-    let mut decoder = Decoder::new::<R>(bridge)?;
+    let mut decoder = Decoder::new(bridge, R::BINDING, R::HOLD_TIME)?;
     let resume = Resume { partitions: Some(&partitions), ..appender.resume() };
     let mut reader = Box::pin(R::connect(bridge, Some(resume), backoff.has_failed())).await?;
     appender.broker_keeps_messages = reader.keeps_messages();

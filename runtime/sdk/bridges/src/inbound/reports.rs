@@ -3,8 +3,10 @@
 use tidings_actors::error::CommandError;
 use tidings_actors::publish::RawPublisher;
 use tidings_types::event::EventTiming;
+use tracing::warn;
 
 use crate::broker::Bridge;
+use crate::message::Received;
 
 /// Whether the topic for the reports of a bridge takes events. If it is full or cannot be created, operators are told
 /// that a report is missing, so the caller must then go on without it.
@@ -27,4 +29,10 @@ pub(super) async fn has_capacity(
     );
     bridge.status.set_warning("reports", Some(warning));
     Ok(false)
+}
+
+/// Logs the position of a rejected message, by which it can be found even without a report.
+pub(crate) fn log_rejection(bridge: &Bridge, reason: &str, received: &Received) {
+    let position = &received.position;
+    warn!(bridge = bridge.name, position, reason, "message cannot become an event");
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use tidings_actors::error::CommandError;
 use tidings_actors::service::{ServiceSpec, TaskSpec};
+use tidings_cloudevents::Binding;
 use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
 use tidings_node::service::node_task;
@@ -13,15 +14,27 @@ use tidings_types::effect::Refused;
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, BrokerError};
 use crate::inbound::failure::Failure;
+use crate::inbound::retrying;
 
-/// The service whose only task copies the messages of a bridge.
+/// The service whose only task copies the messages of a bridge, and retries the rejected ones.
 pub(super) fn copy_task<F: Future<Output = ()> + Send + 'static>(
     bridge: Arc<Bridge>,
+    binding: Binding,
     copy: impl Fn(Arc<Bridge>, NodeHandle) -> F + Send + Sync + 'static,
 ) -> ServiceSpec {
     let group = bridge.group();
     let status = Arc::clone(&bridge.status);
-    let run = node_task(move |node| copy(Arc::clone(&bridge), node));
+    let run = node_task(move |node| {
+        let bridge = Arc::clone(&bridge);
+        let copying = copy(Arc::clone(&bridge), node.clone());
+        async move {
+            tokio::select! {
+                biased;
+                never = retrying::serve(&bridge, &node, binding) => match never {},
+                () = copying => {}
+            }
+        }
+    });
     let task = TaskSpec { name: "copy", restart: Restart::Permanent, run };
     ServiceSpec { bridge: Some(status), ..ServiceSpec::of_task(group, task) }
 }
@@ -35,8 +48,7 @@ pub(super) async fn prepare_retry(
     after_report: impl FnOnce(),
 ) {
     match ended {
-        // The reader has ended its connection on purpose.
-        Ok(()) | Err(Failure::Broker(BrokerError::NotSent)) => return,
+        Ok(()) => return,
         // The last batch of the previous leader can arrive after this node has read the source offsets. At an ingress topic,
         // partitions have moved, and those that stay must not wait.
         Err(Failure::Topic(CommandError::Refused(Refused::SourceMoved { .. }))) => {

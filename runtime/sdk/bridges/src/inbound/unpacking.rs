@@ -19,11 +19,31 @@ const BYTES_MAX: usize = 8 << 20;
 const ENCODING_HEADERS: [&str; 2] = ["amqp-content-encoding", "content-encoding"];
 /// Says that each part of the body follows its length in four bytes.
 const BATCH_HEADER: (&str, &str) = ("springBatchFormat", "lengthHeader4");
+/// What Spring says about a packed body.
+const SPRING_HEADERS: [&str; 3] = [BATCH_HEADER.0, "amqp_batchSize", "springAutoDecompress"];
 
-/// The plain messages that a message holds. `None` if it declares nothing that needs work.
-pub(super) fn unpack(message: &Message, binding: &Binding) -> Result<Option<Vec<Message>>, String> {
-    let is_encoding =
-        |name: &str| ENCODING_HEADERS.iter().any(|own| own.eq_ignore_ascii_case(name));
+#[derive(Clone, Copy, Debug)]
+enum Compression {
+    Gzip,
+    Deflate,
+}
+
+/// What a message declares about its body.
+struct Packing {
+    compression: Option<Compression>,
+    /// A character set other than UTF-8.
+    charset: Option<&'static Encoding>,
+    /// The content type, if it has parameters.
+    media_type: Option<Mime>,
+    is_batch: bool,
+}
+
+fn is_encoding(header: &str) -> bool {
+    ENCODING_HEADERS.iter().any(|own| own.eq_ignore_ascii_case(header))
+}
+
+/// Returns `None` if the message declares nothing that needs work.
+fn packing_of(message: &Message, binding: &Binding) -> Option<Packing> {
     let is_content_type = |name: &str| name.eq_ignore_ascii_case(binding.content_type);
     let find = |is_wanted: &dyn Fn(&str) -> bool| {
         let header = message.headers.iter().rfind(|(name, _)| is_wanted(name));
@@ -32,12 +52,15 @@ pub(super) fn unpack(message: &Message, binding: &Binding) -> Result<Option<Vec<
     // Spring puts the compression before the character set, as in `gzip, UTF-8` or `gzip:UTF-8`.
     let encodings = find(&is_encoding).to_ascii_lowercase();
     let mut encodings = encodings.split([',', ':']).map(str::trim).peekable();
-    let compression = encodings.next_if(|name| ["gzip", "deflate"].contains(name));
+    let compression = match encodings.next_if(|name| ["gzip", "deflate"].contains(name)) {
+        Some("gzip") => Some(Compression::Gzip),
+        Some(_) => Some(Compression::Deflate),
+        None => None,
+    };
     let mut charset = None;
     for label in encodings.filter(|label| !["", "binary", "identity"].contains(label)) {
         // Nothing is known about a body in another encoding.
-        let Some(found) = Encoding::for_label(label.as_bytes()) else { return Ok(None) };
-        charset = Some(found);
+        charset = Some(Encoding::for_label(label.as_bytes())?);
     }
     let media_type = Some(find(&is_content_type)).filter(|text| text.contains(';'));
     let media_type = media_type.and_then(|text| text.parse::<Mime>().ok());
@@ -47,11 +70,22 @@ pub(super) fn unpack(message: &Message, binding: &Binding) -> Result<Option<Vec<
     let charset = charset.filter(|&charset| charset != UTF_8);
     let is_batch = message.header(BATCH_HEADER.0) == Some(BATCH_HEADER.1);
     if message.payload.is_empty() || (compression.is_none() && charset.is_none() && !is_batch) {
-        return Ok(None);
+        return None;
     }
+    Some(Packing { compression, charset, media_type, is_batch })
+}
 
+/// The plain messages that a message holds. `None` if it declares nothing that needs work.
+pub(super) fn unpack(message: &Message, binding: &Binding) -> Result<Option<Vec<Message>>, String> {
+    let Some(Packing { compression, charset, media_type, is_batch }) = packing_of(message, binding)
+    else {
+        return Ok(None);
+    };
+    let is_content_type = |name: &str| name.eq_ignore_ascii_case(binding.content_type);
     let mut plain = message.clone();
-    remove_headers(&mut plain.headers, |(name, _)| is_encoding(name) || name == BATCH_HEADER.0);
+    remove_headers(&mut plain.headers, |(name, _)| {
+        is_encoding(name) || SPRING_HEADERS.contains(&name.as_str())
+    });
     if charset.is_some()
         && let Some(media_type) = media_type
         && let Some((_, value)) = plain.headers.iter_mut().rfind(|(name, _)| is_content_type(name))
@@ -74,19 +108,19 @@ pub(super) fn unpack(message: &Message, binding: &Binding) -> Result<Option<Vec<
 pub(super) fn advice_to_unpack(message: &Message, binding: &Binding) -> Option<&'static str> {
     let advice =
         "the value is compressed, a batch, or not UTF-8; set the bridge's `type` to convert it";
-    (unpack(message, binding) != Ok(None)).then_some(advice)
+    packing_of(message, binding).map(|_| advice)
 }
 
-fn decompress(compression: &str, bytes: &[u8]) -> Result<Bytes, String> {
-    let decoder: Box<dyn Read + '_> = match compression {
-        "gzip" => Box::new(MultiGzDecoder::new(bytes)),
-        _ => Box::new(ZlibDecoder::new(bytes)),
+fn decompress(compression: Compression, bytes: &[u8]) -> Result<Bytes, String> {
+    let (name, decoder): (_, Box<dyn Read + '_>) = match compression {
+        Compression::Gzip => ("gzip", Box::new(MultiGzDecoder::new(bytes))),
+        Compression::Deflate => ("deflate", Box::new(ZlibDecoder::new(bytes))),
     };
     let mut plain = Vec::new();
     match decoder.take(BYTES_MAX as u64 + 1).read_to_end(&mut plain) {
         Ok(0..=BYTES_MAX) => Ok(plain.into()),
-        Ok(_) => Err(format!("the value exceeds {BYTES_MAX} bytes after {compression} is undone")),
-        Err(error) => Err(format!("the value is declared as {compression}, but: {error}")),
+        Ok(_) => Err(format!("the value exceeds {BYTES_MAX} bytes after {name} is undone")),
+        Err(error) => Err(format!("the value is declared as {name}, but: {error}")),
     }
 }
 
@@ -106,9 +140,13 @@ fn split(batch: &Message) -> Result<Vec<Message>, String> {
         check_batch(number, header_bytes + batch.key.len()).map_err(|error| error.to_string())?;
         parts.push(Message {
             position: format!("{}:{number}", batch.position),
+            part_number: Some(number),
             payload: rest.split_to(n_bytes),
             ..batch.clone()
         });
+    }
+    if let [only] = parts.as_mut_slice() {
+        only.part_number = None;
     }
     Ok(parts)
 }
@@ -123,7 +161,6 @@ fn to_utf8(charset: &'static Encoding, bytes: &Bytes) -> Result<Bytes, String> {
 
 #[cfg(test)]
 mod tests {
-    use flate2::Compression;
     use flate2::read::GzEncoder;
 
     use super::*;
@@ -132,7 +169,7 @@ mod tests {
 
     fn gzip(bytes: &[u8]) -> Vec<u8> {
         let mut compressed = Vec::new();
-        GzEncoder::new(bytes, Compression::fast()).read_to_end(&mut compressed).unwrap();
+        GzEncoder::new(bytes, flate2::Compression::fast()).read_to_end(&mut compressed).unwrap();
         compressed
     }
 
@@ -149,7 +186,8 @@ mod tests {
     #[test]
     fn a_compressed_batch_becomes_its_parts() {
         let batch = gzip(b"\0\0\0\x02{}\0\0\0\x017");
-        let parts = unpacked(&[GZIP, BATCH_HEADER], &batch).unwrap().unwrap();
+        let parts =
+            unpacked(&[GZIP, BATCH_HEADER, ("amqp_batchSize", "2")], &batch).unwrap().unwrap();
         let found: Vec<_> =
             parts.iter().map(|part| (part.position.as_str(), &*part.payload)).collect();
         assert_eq!(found, [("m:1", &b"{}"[..]), ("m:2", b"7")]);

@@ -6,7 +6,6 @@ use std::mem;
 use tidings_types::offset::EventPosition;
 
 use super::BATCH_MESSAGES;
-use super::record::message_bytes;
 use crate::message::Message;
 use crate::topics::feed::ReadMessage;
 use crate::topics::partitions::PartitionSession;
@@ -35,7 +34,7 @@ impl Buffer {
         let at @ EventPosition { partition, offset } = message.at;
         let session = self.sessions.get(&partition).copied().unwrap_or_default();
         self.n_messages += 1;
-        self.n_bytes += message_bytes(&message);
+        self.n_bytes += message.n_bytes();
         let session = PartitionSession { partition, session };
         self.batch.entry(session).or_default().push(ReadMessage { offset, message, receipt: at });
     }

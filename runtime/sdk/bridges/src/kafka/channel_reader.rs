@@ -1,6 +1,6 @@
 //! Reads the channels of cells at Kafka.
 //!
-//! One consumer fetches all channels together, so idle channels cost one request. Each has its own queue in the client,
+//! One consumer fetches many channels together, so idle channels cost one request. Each has its own queue in the client,
 //! which stops fetching only that partition while its reader is slow. A consumer can read a partition only once, so a
 //! second reader of a channel gets a further consumer.
 
@@ -22,16 +22,18 @@ use tokio::sync::{Notify, watch};
 
 use super::incidents::{Incidents, Place};
 use super::member::log_refused;
-use super::{client_config, unreachable};
+use super::{FETCH_BYTES, client_config, unreachable};
 use crate::broker::BrokerError;
 
-const CONSUMER: [(&str, &str); 8] = [
+const CONSUMER: [(&str, &str); 10] = [
+    FETCH_BYTES,
     ("check.crcs", "true"),
     // A new reader has to wait until the open request ends, and an idle cell makes a request this often.
     ("fetch.wait.max.ms", "250"),
     ("fetch.error.backoff.ms", "100"),
     // For each partition.
-    ("queued.max.messages.kbytes", "4096"),
+    ("queued.max.messages.kbytes", "512"),
+    ("max.partition.fetch.bytes", "524288"),
     ("fetch.queue.backoff.ms", "10"),
     ("socket.nagle.disable", "true"),
     ("reconnect.backoff.max.ms", "1000"),

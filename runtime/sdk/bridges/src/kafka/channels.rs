@@ -1,4 +1,7 @@
-//! The channels of cells at Kafka. Each is one partition of a topic, and one producer writes to all of them.
+//! The channels of cells at Kafka. Each is one partition of a topic.
+//!
+//! Large messages have a producer of their own, and the channel of the cell has a consumer of its own. So no call, reply
+//! or question about offsets waits behind packs in a connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +27,10 @@ use super::topic::{Settings, find_fault, prepare};
 use super::{REQUEST_TIMEOUT, client_config, unreachable};
 use crate::backoff::wall_ms;
 use crate::broker::{Bridge, BrokerError};
-use crate::channels::{CellBroker, LINK_NAME, numbers_after, replicas_warning, with_deadline};
+use crate::channels::{
+    CellBroker, LINK_NAME, append_in_turn, is_bulk, numbers_after, replicas_warning, with_deadline,
+};
+use crate::flow::Flow;
 
 const PRODUCER: [(&str, &str); 10] = [
     ("acks", "all"),
@@ -49,10 +55,17 @@ const FAULT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct KafkaBroker {
     config: CellConfig,
     /// `None` only while the broker is dropped.
-    producer: Option<FutureProducer<Incidents>>,
+    producers: Option<Producers>,
+    outgoing: Arc<Flow>,
     incidents: Incidents,
-    consumers: Consumers,
+    bulk_consumers: Consumers,
+    control_consumers: Consumers,
     topics: Mutex<BTreeMap<String, Arc<Topic>>>,
+}
+
+struct Producers {
+    bulk: FutureProducer<Incidents>,
+    control: FutureProducer<Incidents>,
 }
 
 /// A topic with channels.
@@ -69,13 +82,15 @@ impl CellBroker for KafkaBroker {
     fn new(config: &CellConfig) -> Result<Self, BrokerError> {
         let n_incidents = Arc::<AtomicU64>::default();
         let incidents = Incidents::new(Arc::clone(&n_incidents));
-        let producer =
-            client_config(&config.connection, &PRODUCER).create_with_context(incidents.clone());
+        let settings = client_config(&config.connection, &PRODUCER);
+        let producer = || settings.create_with_context(incidents.clone()).map_err(unreachable);
         Ok(Self {
             config: config.clone(),
-            producer: Some(producer.map_err(unreachable)?),
+            producers: Some(Producers { bulk: producer()?, control: producer()? }),
+            outgoing: Arc::default(),
             incidents,
-            consumers: Consumers::new(config, n_incidents),
+            bulk_consumers: Consumers::new(config, Arc::clone(&n_incidents)),
+            control_consumers: Consumers::new(config, n_incidents),
             topics: Mutex::default(),
         })
     }
@@ -97,13 +112,15 @@ impl Broker for KafkaBroker {
         channel: Channel,
         message: Bytes,
     ) -> BoxFuture<'_, Result<u64, BrokerFailure>> {
-        with_deadline(async move {
+        append_in_turn(&self.outgoing, message.len(), async move {
             let place = self.place_of(channel);
             let settings = self.settings(&place).await?;
+            let Producers { bulk, control } = self.producers();
+            let producer = if is_bulk(message.len()) { bulk } else { control };
             let record = FutureRecord::<(), [u8]>::to(&place.topic)
                 .partition(place.partition)
                 .payload(&*message);
-            let enqueued = self.producer().send_result(record).map_err(|(error, _)| error);
+            let enqueued = producer.send_result(record).map_err(|(error, _)| error);
             let error = match enqueued {
                 Ok(delivery) => match delivery.await {
                     Ok(Ok(delivery)) => return Ok(delivery.offset.unsigned_abs()),
@@ -125,7 +142,11 @@ impl Broker for KafkaBroker {
         with_deadline(async move {
             let place = self.place_of(channel);
             let Extent { oldest, end, .. } = self.find_extent(&place).await?;
-            let reader = self.consumers.open(place, from.clamp(oldest, end), end)?;
+            let consumers = match channel {
+                Channel::Cell(_) => &self.control_consumers,
+                Channel::Partition(_) | Channel::Moves(_) => &self.bulk_consumers,
+            };
+            let reader = consumers.open(place, from.clamp(oldest, end), end)?;
             Ok(Box::new(reader) as Box<dyn ChannelReader>)
         })
     }
@@ -187,8 +208,8 @@ impl KafkaBroker {
         format!("{}.packs", self.config.name)
     }
 
-    fn producer(&self) -> &FutureProducer<Incidents> {
-        self.producer.as_ref().expect("it is not dropped yet")
+    fn producers(&self) -> &Producers {
+        self.producers.as_ref().expect("it is not dropped yet")
     }
 
     fn topic(&self, name: &str) -> Arc<Topic> {
@@ -224,10 +245,13 @@ impl KafkaBroker {
         if name == self.packs_topic() {
             topic.bridge.check_partitions(settings.placement.n_partitions)?;
         }
-        // The producer may remember that the topic was missing. If this fails, so does its next request.
-        let _ = self
-            .ask(move |it| it.client().fetch_metadata(Some(&name), REQUEST_TIMEOUT).map(drop))
-            .await;
+        // A producer may remember that the topic was missing. If this fails, so does its next request.
+        let bulk = self.producers().bulk.clone();
+        let refresh = move |control: &FutureProducer<Incidents>| {
+            control.client().fetch_metadata(Some(&name), REQUEST_TIMEOUT)?;
+            bulk.client().fetch_metadata(Some(&name), REQUEST_TIMEOUT).map(drop)
+        };
+        let _ = self.ask(refresh).await;
         Ok(settings)
     }
 
@@ -259,7 +283,7 @@ impl KafkaBroker {
         &self,
         request: impl FnOnce(&FutureProducer<Incidents>) -> KafkaResult<T> + Send + 'static,
     ) -> KafkaResult<T> {
-        let producer = self.producer().clone();
+        let producer = self.producers().control.clone();
         spawn_blocking(move || request(&producer)).await.unwrap_or(Err(KafkaError::Canceled))
     }
 
@@ -289,8 +313,8 @@ impl KafkaBroker {
 impl Drop for KafkaBroker {
     /// Drops the client on a thread of its own. The client waits for its threads, which must not stop the caller's.
     fn drop(&mut self) {
-        let producer = self.producer.take();
-        // Without a new thread, the producer is dropped here.
-        let _ = thread::Builder::new().name("cell end".to_owned()).spawn(move || drop(producer));
+        let producers = self.producers.take();
+        // Without a new thread, they are dropped here.
+        let _ = thread::Builder::new().name("cell end".to_owned()).spawn(move || drop(producers));
     }
 }

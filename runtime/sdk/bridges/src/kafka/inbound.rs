@@ -15,7 +15,7 @@ use tokio::sync::{mpsc as async_mpsc, oneshot};
 
 use super::assignment::FixedConsumer;
 use super::member::{Member, STORE_INTERVAL, log_refused, spawn};
-use super::record::{message_bytes, with_timestamp};
+use super::record::with_timestamp;
 use super::{BATCH_MESSAGES, POLL_TIMEOUT, Reports, topic};
 use crate::broker::{Bridge, BrokerError, Reader, Resume};
 use crate::message::Message;
@@ -210,7 +210,7 @@ fn poll_batch(member: &Member<Reports>, wait: Duration) -> Result<Option<Batch>,
     let mut n_bytes = 0;
     member.poll(wait, |message| {
         member.reports().n_open.fetch_add(1, Ordering::Relaxed);
-        n_bytes += message_bytes(&message);
+        n_bytes += message.n_bytes();
         batch.push(message);
         batch.len() < BATCH_MESSAGES && n_bytes < BATCH_BYTES
     })?;

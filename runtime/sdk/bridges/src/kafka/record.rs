@@ -13,9 +13,9 @@ use tidings_cloudevents::{Binding, Header};
 use tidings_config::mapping::KeyFormat;
 use tidings_types::layout::headers::{HEX, KEY_ENCODING};
 
-use crate::key_format;
+use crate::key_format::{self, from_hex};
 use crate::lineage::Wire;
-use crate::marks::{BASE64, HEADER_TYPES, HeaderTypes, NULL, from_hex, types_header, types_of};
+use crate::marks::{BASE64, HEADER_TYPES, HeaderTypes, NULL, types_header, types_of};
 use crate::message::Message;
 
 /// The timestamp of the record, in milliseconds since 1970.
@@ -46,16 +46,12 @@ impl Record {
     pub(super) fn into_message(self) -> Message {
         let mut headers = text_headers(self.headers);
         let mut mark = |name: &str, value: &str| headers.push((name.to_owned(), value.to_owned()));
-        // Numbers can be valid text by chance, but with characters that keys cannot have. An empty
-        // key is marked because, unlike no key, it always goes to the same partition.
-        let is_key =
-            |key: &&str| !key.is_empty() && !key.contains(|it: char| it.is_ascii_control());
-        let key = self.key.map(|key| match str::from_utf8(&key).ok().filter(is_key) {
-            Some(text) => text.to_owned(),
-            None => {
-                mark(KEY_ENCODING, HEX);
-                key.iter().map(|byte| format!("{byte:02x}")).collect()
+        let key = self.key.map(|key| {
+            if key_format::is_text(&key) {
+                return String::from_utf8(key).expect("it is text");
             }
+            mark(KEY_ENCODING, HEX);
+            const_hex::encode(key)
         });
         if self.payload.is_none() {
             mark(TOMBSTONE, "true");
@@ -110,13 +106,6 @@ pub(super) fn with_timestamp(mut message: Message) -> Message {
         message.headers.push((TIMESTAMP.to_owned(), message.time_ms.to_string()));
     }
     message
-}
-
-/// The size by which a message counts towards the bound of a batch. Its key and its headers can be as large as a payload.
-pub(super) fn message_bytes(message: &Message) -> usize {
-    let Message { key, headers, payload, .. } = message;
-    let header_bytes: usize = headers.iter().map(|(name, value)| name.len() + value.len()).sum();
-    key.len() + header_bytes + payload.len()
 }
 
 fn text_headers(own: Vec<(String, Option<Vec<u8>>)>) -> Vec<Header> {

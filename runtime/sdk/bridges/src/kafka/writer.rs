@@ -25,8 +25,10 @@ use super::topic::{find_fault, prepare};
 use super::{PRODUCER, REQUEST_TIMEOUT, Reports, client_config, unreachable};
 use crate::backoff::wall_ms;
 use crate::broker::{
-    Bridge, BrokerError, InFlight, Stored, Writer, by_key, in_batch_order, send_by_key,
+    Bridge, BrokerError, InFlight, Stored, Writer, by_key, check_sendable, in_batch_order,
+    send_by_key, send_in_turn,
 };
+use crate::flow::Flow;
 use crate::lineage::CHECKSUM;
 use crate::message::Message;
 
@@ -45,6 +47,7 @@ pub(crate) struct KafkaWriter {
     /// Whether a new client is needed, which sends the messages that this client has not sent.
     has_failed: AtomicBool,
     config: ClientConfig,
+    outgoing: Arc<Flow>,
     needs_small_batches: Arc<AtomicBool>,
     reports: Reports,
     topic: String,
@@ -84,6 +87,7 @@ impl Writer for KafkaWriter {
         let mut writer =
             Self::new(config, reports, topic, bridge.config.key_format, needs_small_batches)?;
         writer.in_sync_min = settings.in_sync_min();
+        writer.outgoing = Arc::clone(&bridge.outgoing);
         Ok(writer)
     }
 
@@ -98,13 +102,17 @@ impl Writer for KafkaWriter {
         if in_flight == InFlight::One {
             return self.send_alone(messages).await;
         }
-        let sending = join_all(by_key(messages).map(|of_key| self.send_key(of_key)));
-        let sent = tokio::select! {
-            biased;
-            sent = sending => sent,
-            never = self.report_delay() => match never {},
+        let sending = async {
+            let sending = join_all(by_key(messages).map(|of_key| self.send_key(of_key)));
+            tokio::select! {
+                biased;
+                sent = sending => Ok(in_batch_order(sent.concat())),
+                never = self.report_delay() => match never {},
+            }
         };
-        let sent = in_batch_order(sent.concat());
+        let n_bytes = messages.iter().map(Message::n_bytes).sum();
+        let sent = send_in_turn(&self.outgoing, n_bytes, sending).await;
+        let sent = sent.unwrap_or_else(|busy| vec![Err(busy); messages.len()]);
         if sent.iter().all(Result::is_ok) {
             // The errors that the client reported earlier no longer apply.
             self.reports.last_error().clear();
@@ -126,6 +134,7 @@ impl KafkaWriter {
             producer,
             has_failed: AtomicBool::new(false),
             config,
+            outgoing: Arc::default(),
             needs_small_batches,
             reports,
             topic,
@@ -217,6 +226,7 @@ impl KafkaWriter {
         if self.has_failed.load(Ordering::Relaxed) {
             return Err(BrokerError::NotSent);
         }
+        check_sendable(message)?;
         let record = Record::of(message, self.key_format).map_err(BrokerError::Permanent)?;
         let checksum = message.checksum(record.wire(&self.topic), "");
         let Record { key, payload, time_ms, mut headers } = record;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use async_nats::connection::State;
 use async_nats::jetstream::context::{PublishError, PublishErrorKind};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
@@ -17,12 +16,15 @@ use tidings_types::cell::Channel;
 use tokio::sync::OnceCell;
 use tracing::debug;
 
-use super::connection::{Connection, Interruptions, connect, unreachable};
+use super::connection::{Connection, connect_for_reading, unreachable};
+use super::lane::Lane;
 use super::positions::extent_of;
 use super::streams::{create_stream_for, stream_error, stream_of};
 use super::tail::{Delivered, Delivery, Start, Tail};
 use crate::broker::{Bridge, BrokerError};
-use crate::channels::{CellBroker, LINK_NAME, numbers_after, replicas_warning, with_deadline};
+use crate::channels::{
+    CellBroker, LINK_NAME, append_in_turn, is_bulk, numbers_after, replicas_warning, with_deadline,
+};
 
 /// It decides how long a partition waits when another server of the cluster dies with its consumer.
 const HEARTBEAT: Duration = Duration::from_secs(2);
@@ -68,7 +70,7 @@ impl Broker for NatsBroker {
         channel: Channel,
         message: Bytes,
     ) -> BoxFuture<'_, Result<u64, BrokerFailure>> {
-        with_deadline(async move {
+        append_in_turn(&self.bridge.outgoing, message.len(), async move {
             let appended = self.store(channel, message).await;
             if appended.is_err() {
                 self.n_failures.fetch_add(1, Ordering::Relaxed);
@@ -139,9 +141,9 @@ impl NatsBroker {
 
     /// Fails while the client connects again, because it would collect all messages until then.
     async fn connection(&self) -> Result<&Connection, BrokerError> {
-        let connecting = || Box::pin(connect(&self.bridge));
+        let connecting = || Box::pin(connect_for_reading(&self.bridge));
         let connection = self.connection.get_or_try_init(connecting).await?;
-        if connection.context.client().connection_state() == State::Connected {
+        if connection.is_connected() {
             Ok(connection)
         } else {
             Err(unreachable("no NATS server is connected"))
@@ -191,7 +193,9 @@ impl NatsBroker {
         channel: Channel,
         message: Bytes,
     ) -> Result<u64, PublishError> {
-        let confirmation = connection.context.publish(self.subject(channel), message).await?;
+        let context =
+            if is_bulk(message.len()) { &connection.bulk.context } else { &connection.context };
+        let confirmation = context.publish(self.subject(channel), message).await?;
         Ok(confirmation.await?.sequence)
     }
 
@@ -201,11 +205,15 @@ impl NatsBroker {
         let Extent { oldest, end, .. } = self.find(channel).await?;
         let stream = self.stream(channel);
         let sequence = from.clamp(oldest, end);
-        let start =
-            Start { stream: &stream, filter: String::new(), sequence, heartbeat: HEARTBEAT };
-        let tail = Tail::open(&connection.context, start).await?;
+        let lane = match channel {
+            Channel::Cell(_) => Lane::new(connection.context.clone()),
+            Channel::Partition(_) | Channel::Moves(_) => Arc::clone(&connection.bulk),
+        };
+        let filter = String::new();
+        let start = Start { stream: &stream, filter, sequence, heartbeat: HEARTBEAT, lane };
+        let tail = Tail::open(interruptions, start).await?;
         let n_failures = Arc::clone(&self.n_failures);
-        Ok(NatsChannel { connection, interruptions, stream, tail, n_failures })
+        Ok(NatsChannel { connection, stream, tail, n_failures })
     }
 
     /// Adds the name of the stream and the server's last complaint to an error.
@@ -220,7 +228,6 @@ impl NatsBroker {
 
 struct NatsChannel {
     connection: Connection,
-    interruptions: Interruptions,
     stream: String,
     tail: Tail,
     n_failures: Arc<AtomicU64>,
@@ -230,12 +237,7 @@ impl ChannelReader for NatsChannel {
     fn next(&mut self) -> BoxFuture<'_, Result<StoredMessage, BrokerFailure>> {
         Box::pin(async move {
             let error = loop {
-                let delivery = tokio::select! {
-                    biased;
-                    delivery = self.tail.next() => delivery,
-                    error = self.interruptions.next() => Err(error),
-                };
-                match delivery {
+                match self.tail.next().await {
                     Ok(Delivery::Message(delivered)) => return Ok(stored_message(*delivered)),
                     Ok(Delivery::Passed(_)) => {}
                     Err(error) => break error,

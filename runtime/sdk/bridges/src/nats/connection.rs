@@ -12,7 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use async_nats::connection::State;
-use async_nats::jetstream::{self, Context};
+use async_nats::jetstream::Context;
+use async_nats::jetstream::context::ContextBuilder;
 use async_nats::{Client, ConnectOptions, Event};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -24,6 +25,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 use super::REQUEST_TIMEOUT;
+use super::lane::Lane;
 use crate::broker::{Bridge, BrokerError};
 
 const VERSION_MIN: (u32, u32) = (2, 14);
@@ -55,8 +57,10 @@ pub(super) fn is_forbidden(server_error: &str) -> bool {
 #[derive(Clone)]
 pub(super) struct Connection {
     pub(super) context: Context,
-    /// A second socket for the messages of consumers, so that no request waits behind them.
-    bulk: Option<Client>,
+    /// The way of bulk data. If it is a second socket, no request waits behind that.
+    pub(super) bulk: Arc<Lane>,
+    /// The client of each socket.
+    clients: Arc<[Client]>,
     pub(super) incidents: Arc<Incidents>,
     /// The tasks that watch the servers. They end when the last clone is dropped.
     _watchdog: Arc<JoinSet<()>>,
@@ -64,32 +68,30 @@ pub(super) struct Connection {
 
 impl Connection {
     fn new(client: Client, bulk: Option<Client>, incidents: Arc<Incidents>) -> Self {
+        let clients: Arc<[Client]> = bulk.iter().chain([&client]).cloned().collect();
         let mut watchdog = JoinSet::new();
-        for client in bulk.iter().chain([&client]) {
-            if client.server_info().cluster.is_some() {
-                watchdog.spawn(leave_isolated_servers(client.clone(), Arc::clone(&incidents)));
-            }
+        for client in clients.iter().filter(|client| client.server_info().cluster.is_some()) {
+            watchdog.spawn(leave_isolated_servers(client.clone(), Arc::clone(&incidents)));
         }
-        let context =
-            jetstream::context::ContextBuilder::new().timeout(REQUEST_TIMEOUT).build(client);
-        Self { context, bulk, incidents, _watchdog: Arc::new(watchdog) }
+        let context_of = |client| ContextBuilder::new().timeout(REQUEST_TIMEOUT).build(client);
+        let context = context_of(client);
+        let bulk = Lane::new(bulk.map_or_else(|| context.clone(), context_of));
+        Self { context, bulk, clients, incidents, _watchdog: Arc::new(watchdog) }
     }
 
-    /// The client that receives the messages of consumers.
-    pub(super) fn bulk_client(&self) -> Client {
-        self.bulk.clone().unwrap_or_else(|| self.context.client())
+    pub(super) fn is_connected(&self) -> bool {
+        self.clients.iter().all(|client| client.connection_state() == State::Connected)
     }
 
     /// Notes that the server knew no receiver for a request to a stream or a consumer. If that lasts, another server of
     /// the cluster may know one.
     pub(super) async fn note_no_responders(&self) {
-        let client = self.context.client();
-        let info = client.server_info();
+        let info = self.context.client().server_info();
         if info.cluster.is_none() || !self.incidents.has_long_lacked_responders(Instant::now()) {
             return;
         }
         warn!(server = info.server_name, "the NATS server finds no responders; connecting again");
-        for client in self.bulk.iter().chain([&client]) {
+        for client in self.clients.iter() {
             if let Err(error) = client.force_reconnect().await {
                 debug!(%error, "the connection is closed already");
             }
@@ -108,6 +110,7 @@ pub(super) struct Incidents {
 }
 
 /// Waits for the interruptions of a connection.
+#[derive(Clone)]
 pub(super) struct Interruptions(watch::Receiver<u32>);
 
 impl Interruptions {
@@ -171,7 +174,7 @@ pub(super) async fn connect(bridge: &Bridge) -> Result<Connection, BrokerError> 
     Ok(Connection::new(open_client(bridge, &incidents).await?, None, incidents))
 }
 
-/// A connection with a [second socket](Connection::bulk_client).
+/// A connection with a [second socket](Connection::bulk).
 pub(super) async fn connect_for_reading(bridge: &Bridge) -> Result<Connection, BrokerError> {
     let incidents = Arc::<Incidents>::default();
     let client = Box::pin(open_client(bridge, &incidents)).await?;
@@ -211,7 +214,7 @@ async fn open_client(bridge: &Bridge, incidents: &Arc<Incidents>) -> Result<Clie
 }
 
 /// An older server does not answer the request that resets a consumer.
-fn check_version(version: &str) -> Result<(), BrokerError> {
+pub(super) fn check_version(version: &str) -> Result<(), BrokerError> {
     let (major, minor) = VERSION_MIN;
     let mut numbers = version.split(['.', '-']).map_while(|number| number.parse().ok());
     match numbers.next().zip(numbers.next()) {

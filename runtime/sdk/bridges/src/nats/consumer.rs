@@ -29,8 +29,6 @@ pub(super) struct Source {
     pub(super) is_out_of_order: bool,
     /// The number of unacknowledged messages at which the server sends no further message.
     pub(super) unacked_max: usize,
-    /// The readers that share the connection.
-    pub(super) n_readers: usize,
 }
 
 /// Creates the consumer unless it exists, within the limits of the stream, the account and the server.

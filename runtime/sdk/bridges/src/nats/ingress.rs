@@ -19,7 +19,7 @@ use tidings_actors::status::bridge::BridgeStatus;
 use tidings_cloudevents::{Binding, percent};
 use tokio::task::unconstrained;
 
-use super::connection::{Connection, Interruptions, connect, unreachable};
+use super::connection::{Connection, Interruptions, connect_for_reading, unreachable};
 use super::positions::extent_of;
 use super::settings::replicas_warning;
 use super::streams::{count_partitions, create_stream, stream_error, stream_of, subjects_of};
@@ -43,7 +43,6 @@ type Deliveries = SelectAll<BoxStream<'static, (u16, Result<Delivery, BrokerErro
 
 pub(crate) struct NatsIngress {
     connection: Connection,
-    interruptions: Interruptions,
     stream: Stream,
     /// The start of the subjects.
     topic: String,
@@ -122,7 +121,7 @@ impl Reader for NatsIngress {
         let Resume { source_offsets, partitions } =
             resume.expect("an ingress topic has source offsets");
         let partitions = partitions.expect("an ingress topic reads chosen partitions");
-        let connection = Box::pin(connect(bridge)).await?;
+        let connection = Box::pin(connect_for_reading(bridge)).await?;
         let incidents = Arc::clone(&connection.incidents);
         let opened = Self::open(bridge, connection, partitions, source_offsets, has_failed).await;
         opened.map_err(|error| {
@@ -182,7 +181,14 @@ impl NatsIngress {
         let mut opening = Vec::new();
         for &partition in partitions {
             let next = source_offsets.resume(Extent { partition: partition.into(), ..whole }, None);
-            opening.push(open_partition(context, topic, partition, next, has_failed));
+            opening.push(open_partition(
+                &connection,
+                interruptions.clone(),
+                topic,
+                partition,
+                next,
+                has_failed,
+            ));
         }
         let mut progress = BTreeMap::new();
         let mut all_unreadable = Vec::new();
@@ -202,7 +208,6 @@ impl NatsIngress {
         bridge.status.repeated(0);
         Ok(Self {
             connection,
-            interruptions,
             stream,
             topic: topic.clone(),
             status: Arc::clone(&bridge.status),
@@ -224,11 +229,7 @@ impl NatsIngress {
             return Err(failure);
         }
         // Tokio's cooperative budget would end each batch after 128 messages, and each batch costs an fsync.
-        let deliveries = tokio::select! {
-            biased;
-            deliveries = unconstrained(self.deliveries.next()) => deliveries,
-            error = self.interruptions.next() => return Err(error),
-        };
+        let deliveries = unconstrained(self.deliveries.next()).await;
         if mem::replace(&mut self.last_read, Instant::now()).elapsed() >= ABSENCE_MIN {
             self.partitions.values_mut().for_each(|progress| progress.was_behind = true);
         }
@@ -252,10 +253,7 @@ impl NatsIngress {
                     messages.push(in_partition(message, &self.topic, partition));
                 }
                 Ok(Delivery::Passed(sequence)) => progress.pass(sequence),
-                Err(error) => {
-                    self.failure = Some(error);
-                    break;
-                }
+                Err(error) => _ = self.failure.get_or_insert(error),
             }
         }
         Ok(messages)
@@ -323,7 +321,8 @@ async fn check_histories(
 
 /// After a failure, it first passes the messages that [the client cannot parse](super::unreadable).
 async fn open_partition(
-    context: &Context,
+    connection: &Connection,
+    interruptions: Interruptions,
     topic: &str,
     partition: u16,
     mut sequence: u64,
@@ -334,15 +333,16 @@ async fn open_partition(
     let mut unreadable = Vec::new();
     while has_failed && unreadable.len() < UNREADABLE_MAX {
         let request = json!({ "seq": sequence, "next_by_subj": filter });
-        let found = get(context, &stream, request).await?;
+        let found = get(&connection.context, &stream, request).await?;
         let Some((message, at)) = found.filter(|(message, _)| message.error.is_some()) else {
             break;
         };
         unreadable.push(in_partition(message, topic, partition));
         sequence = at + 1;
     }
-    let start = Start { stream: &stream, filter, sequence, heartbeat: HEARTBEAT };
-    Ok(Opened { partition, unreadable, tail: Tail::open(context, start).await? })
+    let lane = Arc::clone(&connection.bulk);
+    let start = Start { stream: &stream, filter, sequence, heartbeat: HEARTBEAT, lane };
+    Ok(Opened { partition, unreadable, tail: Tail::open(interruptions, start).await? })
 }
 
 /// Gives a message its partition, and the key from the end of its subject.

@@ -210,7 +210,6 @@ async fn hold(
         pin_timeout: PIN_TIMEOUT,
         is_out_of_order: true,
         unacked_max: OPEN_EVENTS_MAX,
-        n_readers: n_partitions.into(),
     };
     let mut reader = NatsReader::open(&feed.bridge, connection, source, None, has_failed).await?;
     // Only the server can stop the flow, because a reader that sends no requests loses its pin. It counts

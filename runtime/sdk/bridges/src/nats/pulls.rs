@@ -4,16 +4,18 @@
 //! One request at a time also lets the server's count of waiting requests stand for the number of readers.
 
 use std::mem;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::PullConsumer;
-use async_nats::{HeaderValue, Message, StatusCode, Subject, Subscriber};
+use async_nats::{HeaderValue, Message, StatusCode, Subject, Subscriber, jetstream};
 use futures_util::{FutureExt, StreamExt};
 use serde_json::{Value, json};
-use tokio::time::{Instant, timeout_at};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
 
 use super::connection::{Connection, unreachable};
-use super::window::Window;
+use super::lane::{Allowance, BACKLOG_PULL_TIMEOUT, End, Grant};
 use super::{BATCH_MESSAGES, PIN, PRIORITY_GROUP, PULL_MESSAGES, PULL_TIMEOUT};
 use crate::broker::BrokerError;
 
@@ -28,26 +30,25 @@ pub(super) struct Pulls {
     /// The statuses of a request come to this subject with the request's number appended.
     inbox: String,
     subscriber: Subscriber,
-    window: Window,
+    allowance: Allowance,
+    /// Waits for the next request's turn. It is a task, so that those behind it need not wait while nobody polls this.
+    turn: JoinSet<Grant>,
     /// The limits of the server for one request.
     messages_max: usize,
     bytes_max: usize,
     pin: Option<String>,
+    renew_at: Instant,
     n_requests: u64,
     request: Option<Request>,
     /// The requests that have ended because the server had nothing more to send.
     n_expired: u64,
-    arrived: Vec<Message>,
+    arrived: Vec<jetstream::Message>,
 }
 
 /// The open request, and what it can still bring.
 struct Request {
     reply: String,
-    n_messages: usize,
-    n_bytes: usize,
-    is_empty: bool,
-    sent_at: Instant,
-    renew_at: Instant,
+    grant: Grant,
     lost_at: Instant,
 }
 
@@ -62,14 +63,12 @@ fn charged_bytes(message: &Message) -> usize {
 }
 
 impl Pulls {
-    /// `n_readers` share the connection.
     pub(super) async fn open(
         connection: &Connection,
         consumer: &PullConsumer,
-        n_readers: usize,
     ) -> Result<Self, BrokerError> {
         let info = consumer.cached_info();
-        let client = connection.bulk_client();
+        let client = connection.bulk.context.client();
         let inbox = client.new_inbox();
         let subscriber = client.subscribe(format!("{inbox}.*")).await.map_err(unreachable)?;
         // Zero means no limit.
@@ -82,10 +81,12 @@ impl Pulls {
             subject: format!("$JS.API.CONSUMER.MSG.NEXT.{}.{}", info.stream_name, info.name).into(),
             inbox,
             subscriber,
-            window: Window::new(n_readers),
+            allowance: Allowance::new(Arc::clone(&connection.bulk)),
+            turn: JoinSet::new(),
             messages_max: limit(info.config.max_batch).min(PULL_MESSAGES),
             bytes_max: limit(info.config.max_bytes),
             pin: None,
+            renew_at: Instant::now(),
             n_requests: 0,
             request: None,
             n_expired: 0,
@@ -99,7 +100,7 @@ impl Pulls {
     }
 
     /// Waits for a message, and returns all that have arrived. Dropping the future loses none.
-    pub(super) async fn next(&mut self) -> Result<Vec<Message>, BrokerError> {
+    pub(super) async fn next(&mut self) -> Result<Vec<jetstream::Message>, BrokerError> {
         loop {
             while self.request.is_some()
                 && self.arrived.len() < BATCH_MESSAGES
@@ -108,53 +109,54 @@ impl Pulls {
                 self.take(message).await?;
             }
             // Before the batch is stored, so that the link is busy meanwhile.
-            let renew_at = self.keep_asking().await?;
+            self.keep_asking().await?;
             if !self.arrived.is_empty() {
                 return Ok(mem::take(&mut self.arrived));
             }
-            if let Ok(message) = timeout_at(renew_at, self.subscriber.next()).await {
-                self.take(message).await?;
+            tokio::select! {
+                biased;
+                message = self.subscriber.next() => self.take(message).await?,
+                Some(grant) = self.turn.join_next() => self.ask(grant.map_err(unreachable)?).await?,
+                () = sleep_until(self.renew_at) => {}
             }
         }
     }
 
-    /// Sends a request if none is open, or else renews the pin if that is due. Returns when it is due next.
-    async fn keep_asking(&mut self) -> Result<Instant, BrokerError> {
+    /// Sends a request if none is open and its turn has come, or else renews the pin if that is due.
+    async fn keep_asking(&mut self) -> Result<(), BrokerError> {
         let now = Instant::now();
-        let renew_at = now + RENEW_AFTER;
-        match &mut self.request {
-            Some(request) if now < request.renew_at => return Ok(request.renew_at),
-            Some(request) if now < request.lost_at => {
-                request.renew_at = renew_at;
-                // No message fits into this request, and its status belongs to no number.
-                let renewal =
-                    json!({"batch": 1, "max_bytes": 1, "no_wait": true, "expires": 1_000_000});
-                self.send(format!("{}.renewal", self.inbox), renewal).await?;
-                return Ok(renew_at);
-            }
-            _ => {}
+        if let Some(lost) = self.request.take_if(|request| request.lost_at <= now) {
+            self.allowance.end(lost.grant, End::Expired);
         }
+        if self.request.is_none() && self.turn.is_empty() {
+            let mut turn = Box::pin(self.allowance.grant(self.bytes_max));
+            if let Some(grant) = turn.as_mut().now_or_never() {
+                return self.ask(grant).await;
+            }
+            self.turn.spawn(turn);
+        }
+        if self.renew_at <= now {
+            self.renew_at = now + RENEW_AFTER;
+            // No message fits into this request, and its status belongs to no number.
+            let renewal =
+                json!({"batch": 1, "max_bytes": 1, "no_wait": true, "expires": 1_000_000});
+            self.send(format!("{}.renewal", self.inbox), renewal).await?;
+        }
+        Ok(())
+    }
+
+    async fn ask(&mut self, grant: Grant) -> Result<(), BrokerError> {
+        let now = Instant::now();
         self.n_requests += 1;
         let reply = format!("{}.{}", self.inbox, self.n_requests);
-        let n_messages = self.messages_max;
-        let n_bytes = self.window.n_bytes().min(self.bytes_max);
-        let expires = PULL_TIMEOUT.as_nanos() as u64;
-        self.send(
-            reply.clone(),
-            json!({"batch": n_messages, "max_bytes": n_bytes, "expires": expires}),
-        )
-        .await?;
-        let lost_at = now + LOST_AFTER;
-        self.request = Some(Request {
-            reply,
-            n_messages,
-            n_bytes,
-            is_empty: true,
-            sent_at: now,
-            renew_at,
-            lost_at,
-        });
-        Ok(renew_at)
+        let expires = if grant.is_for_backlog() { BACKLOG_PULL_TIMEOUT } else { PULL_TIMEOUT };
+        let expires = expires.as_nanos() as u64;
+        let request =
+            json!({"batch": self.messages_max, "max_bytes": grant.n_bytes, "expires": expires});
+        self.send(reply.clone(), request).await?;
+        self.renew_at = now + RENEW_AFTER;
+        self.request = Some(Request { reply, grant, lost_at: now + LOST_AFTER });
+        Ok(())
     }
 
     async fn send(&self, reply: String, mut request: Value) -> Result<(), BrokerError> {
@@ -162,7 +164,7 @@ impl Pulls {
             fields.insert("group".to_owned(), PRIORITY_GROUP.into());
             fields.extend(self.pin.as_deref().map(|pin| ("id".to_owned(), pin.into())));
         }
-        let client = self.connection.bulk_client();
+        let client = self.connection.bulk.context.client();
         let sent =
             client.publish_with_reply(self.subject.clone(), reply, request.to_string().into());
         sent.await.map_err(unreachable)
@@ -172,8 +174,7 @@ impl Pulls {
         let message = message.ok_or_else(|| unreachable("the subscription has ended"))?;
         // A publisher can give its message any status, but only stored messages come with a reply subject.
         if message.reply.is_some() {
-            self.take_message(message);
-            return Ok(());
+            return self.take_message(message);
         }
         if message.status == Some(StatusCode::NO_RESPONDERS) {
             self.connection.note_no_responders().await;
@@ -182,7 +183,7 @@ impl Pulls {
         self.take_status(&message)
     }
 
-    fn take_message(&mut self, message: Message) {
+    fn take_message(&mut self, message: Message) -> Result<(), BrokerError> {
         // A message that was copied from another stream can have an older pin, too.
         let pin = message.headers.as_ref().and_then(|headers| headers.get_last(PIN));
         if let Some(pin) = pin.map(HeaderValue::as_str)
@@ -190,17 +191,18 @@ impl Pulls {
         {
             self.pin = Some(pin.to_owned());
         }
+        let message = jetstream::Message { message, context: self.connection.context.clone() };
+        let n_pending = message.info().map_err(unreachable)?.pending;
         if let Some(request) = &mut self.request {
-            request.is_empty = false;
             request.lost_at = Instant::now() + LOST_AFTER;
-            request.n_messages -= 1;
-            request.n_bytes = request.n_bytes.saturating_sub(charged_bytes(&message));
-            if request.n_messages == 0 || request.n_bytes == 0 {
-                self.window.filled(request.sent_at.elapsed());
-                self.request = None;
+            if request.grant.take(charged_bytes(&message), n_pending, self.messages_max)
+                && let Some(filled) = self.request.take()
+            {
+                self.allowance.end(filled.grant, End::Filled);
             }
         }
         self.arrived.push(message);
+        Ok(())
     }
 
     fn take_status(&mut self, message: &Message) -> Result<(), BrokerError> {
@@ -209,24 +211,25 @@ impl Pulls {
             return Ok(());
         };
         let description = message.description.as_deref().unwrap_or_default();
-        match (message.status.unwrap_or(StatusCode::OK), description) {
-            (StatusCode::TIMEOUT, _) => self.n_expired += 1,
-            (StatusCode::PIN_ID_MISMATCH, _) => self.pin = None,
-            (StatusCode::REQUEST_TERMINATED, "Message Size Exceeds MaxBytes") => {
-                if request.is_empty {
-                    self.window.exceeded();
-                } else {
-                    self.window.filled(request.sent_at.elapsed());
-                }
+        let end = match (message.status.unwrap_or(StatusCode::OK), description) {
+            (StatusCode::TIMEOUT, _) => {
+                self.n_expired += 1;
+                End::Expired
             }
-            (
-                StatusCode::REQUEST_TERMINATED,
-                "Batch Completed" | "Leadership Change" | "Server Shutdown",
-            ) => {}
+            (StatusCode::PIN_ID_MISMATCH, _) => {
+                self.pin = None;
+                End::Expired
+            }
+            (StatusCode::REQUEST_TERMINATED, "Message Size Exceeds MaxBytes") => End::Exceeded,
+            (StatusCode::REQUEST_TERMINATED, "Batch Completed") => End::Filled,
+            (StatusCode::REQUEST_TERMINATED, "Leadership Change" | "Server Shutdown") => {
+                End::Expired
+            }
             (status, _) => {
                 return Err(unreachable(format!("the consumer has ended: {status} {description}")));
             }
-        }
+        };
+        self.allowance.end(request.grant, end);
         Ok(())
     }
 }

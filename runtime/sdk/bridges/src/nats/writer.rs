@@ -4,6 +4,7 @@
 //! message at a time waits for its confirmation.
 
 use std::error::Error;
+use std::sync::Arc;
 
 use async_nats::jetstream::context::PublishErrorKind;
 use async_nats::jetstream::publish::PublishAck;
@@ -11,7 +12,6 @@ use async_nats::jetstream::response::Response;
 use async_nats::jetstream::{self, Context, ErrorCode};
 use async_nats::{HeaderMap, HeaderName, HeaderValue, RequestErrorKind};
 use bytes::Bytes;
-use futures_util::future::join_all;
 use tidings_cloudevents::{Binding, percent};
 use tidings_config::config::BridgeConfig;
 use tidings_types::cell::{Partitioner, partition_key};
@@ -19,11 +19,15 @@ use tidings_types::offset::{EventPosition, Offset};
 use tokio::sync::Mutex;
 use tracing::debug;
 
-use super::connection::{Connection, connect, is_forbidden, unreachable};
+use super::connection::{Connection, check_version, connect, is_forbidden, unreachable};
 use super::streams::{count_partitions, create_stream, find_stream};
 use super::target::Target;
 use super::{ID, MARKER};
-use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer, send_by_key};
+use crate::broker::{
+    Bridge, BrokerError, InFlight, Stored, Writer, check_sendable, send_by_key, send_in_turn,
+    send_round_in_turns,
+};
+use crate::flow::Flow;
 use crate::lineage::{CHECKSUM, Wire};
 use crate::message::{Message, TOPIC};
 
@@ -54,6 +58,7 @@ struct NatsMessage {
 
 pub(crate) struct NatsWriter {
     connection: Connection,
+    outgoing: Arc<Flow>,
     target: Mutex<Target>,
     /// The prefix of the subjects.
     subject: String,
@@ -87,7 +92,12 @@ impl Writer for NatsWriter {
             check_atomic(context, &subject).await?;
         }
         let target = Mutex::new(Target::new(bridge));
-        Ok(Self { connection, target, subject, is_atomic, n_partitions })
+        let too_old = check_version(&context.client().server_info().version).err();
+        bridge
+            .status
+            .set_warning("version", too_old.map(|reason| format!("At {subject}, {reason}.")));
+        let outgoing = Arc::clone(&bridge.outgoing);
+        Ok(Self { connection, outgoing, target, subject, is_atomic, n_partitions })
     }
 
     async fn send_all(
@@ -103,7 +113,10 @@ impl Writer for NatsWriter {
         };
         incidents.server_error().take();
         if self.is_atomic && messages.len() > 1 {
-            match self.send_atomic(messages, bytes_max).await {
+            let n_bytes = messages.iter().map(Message::n_bytes).sum();
+            let sending = Box::pin(self.send_atomic(messages, bytes_max));
+            match send_in_turn(&self.outgoing, n_bytes, sending).await {
+                Err(BrokerError::Busy) => return vec![Err(BrokerError::Busy); messages.len()],
                 Ok(stored) => return stored.into_iter().map(Ok).collect(),
                 Err(error @ BrokerError::Unreachable(_)) if incidents.server_error().is_none() => {
                     return vec![Err(error); messages.len()];
@@ -114,8 +127,8 @@ impl Writer for NatsWriter {
             }
         }
         let send = |message| self.send(message, bytes_max);
-        let sent =
-            send_by_key(messages, in_flight, |round| join_all(round.into_iter().map(send))).await;
+        let send_round = |round| send_round_in_turns(&self.outgoing, round, send);
+        let sent = send_by_key(messages, in_flight, send_round).await;
         if sent.iter().any(Result::is_err) {
             target.expire();
         }
@@ -239,6 +252,7 @@ impl NatsWriter {
         message: &Message,
         bytes_max: Option<usize>,
     ) -> Result<NatsMessage, BrokerError> {
+        check_sendable(message)?;
         let mut headers = HeaderMap::new();
         let mut n_bytes = MESSAGE_FIXED_BYTES;
         let id = self.unique_id(message);

@@ -1,7 +1,11 @@
 //! Reads a queue of RabbitMQ.
+//!
+//! When a connection ends, all its unacknowledged messages return to the queue, which drops those that return too often.
+//! So a reader takes one message at a time until it meets one that has hardly returned. Messages then stop returning
+//! together, and one that keeps returning alone is [rejected](Message::is_nearly_dropped) before the queue drops it.
 
 use std::hash::{BuildHasher, RandomState};
-use std::mem::ManuallyDrop;
+use std::mem::{self, ManuallyDrop};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -9,8 +13,8 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt;
 use futures_util::stream::ReadyChunks;
 use lapin::message::Delivery;
-use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions};
-use lapin::types::{FieldTable, ShortString};
+use lapin::options::{BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicQosOptions};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Connection, Consumer, Error};
 use tidings_actors::status::bridge::BridgeStatus;
 use tidings_cloudevents::Binding;
@@ -27,13 +31,30 @@ use crate::message::Message;
 
 /// The most messages that are read and not yet acknowledged. After a crash, at most this many are read twice.
 const UNACKED_MAX: u16 = 2_000;
+const STREAM_OFFSET: &str = "x-stream-offset";
 const BATCH_MESSAGES: usize = 1_000;
 /// How often the length of the queue is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 /// The bytes that are read from the socket while a batch is stored.
 const READ_AHEAD_BYTES: usize = 4 << 20;
-/// The number of returns from which on the bridge warns of that limit.
+/// The number of returns from which on a message is read alone.
+const N_RETURNS_ALONE: u64 = 2;
+/// The number of returns from which on the bridge warns of the queue's delivery limit.
 const N_RETURNS_NOTED: u64 = 5;
+/// The number of returns from which on a message counts as nearly dropped. It is half of the default delivery limit.
+const N_RETURNS_MAX: u64 = 10;
+
+/// How many messages the broker sends before the first is acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Pace {
+    OneAtATime,
+    /// One at a time, until the message that was read last is stored.
+    LastAlone {
+        /// Its place, if the queue is a stream.
+        stream_offset: Option<i64>,
+    },
+    ReadingAhead,
+}
 
 pub(crate) struct RabbitReader {
     /// The connection and its deliveries; `None` only while the reader is dropped.
@@ -48,10 +69,11 @@ pub(crate) struct RabbitReader {
     /// When the reader asked how long the queue is. `None` until this reader, and no other, gets
     /// messages.
     measured: Option<Instant>,
-    /// [`Bridge::needs_small_batches`], if this reader gets one message at a time.
-    small_batches: Option<Arc<AtomicBool>>,
-    /// Whether the last message had never been delivered before.
-    has_read_new: bool,
+    /// The name of the consumer that reads ahead.
+    consumer: String,
+    pace: Pace,
+    /// See [`Bridge::needs_small_batches`].
+    needs_small_batches: Arc<AtomicBool>,
     status: Arc<BridgeStatus>,
 }
 
@@ -69,17 +91,14 @@ impl Reader for RabbitReader {
         let (connection, channel) = connect(bridge, &gate).await?;
         gate.allow(READ_AHEAD_BYTES);
         let queue = ShortString::truncated(bridge.config.read.as_str());
-        let comes_alone = bridge.needs_small_batches.load(Ordering::Relaxed);
-        let consume = async {
-            // A message that cannot be read then returns alone. A queue drops a message that
-            // returns too often.
-            let n_unacked = if comes_alone { 1 } else { UNACKED_MAX };
-            channel.basic_qos(n_unacked, BasicQosOptions::default()).await?;
-            let name = ShortString::truncated(bridge.consumer());
-            let options = BasicConsumeOptions::default();
-            channel.basic_consume(queue.clone(), name, options, FieldTable::default()).await
-        };
-        let consumer = within(consume).await;
+        let consumer = within(consume(
+            &channel,
+            &queue,
+            first_name(&bridge.consumer()),
+            1,
+            FieldTable::default(),
+        ))
+        .await;
         if consumer.is_err() {
             // A request without an answer keeps a dropped connection open. If it succeeded later,
             // that consumer would be the active consumer, and its messages would never be read.
@@ -98,8 +117,9 @@ impl Reader for RabbitReader {
             position,
             queue,
             measured: None,
-            small_batches: comes_alone.then(|| Arc::clone(&bridge.needs_small_batches)),
-            has_read_new: false,
+            consumer: bridge.consumer(),
+            pace: Pace::OneAtATime,
+            needs_small_batches: Arc::clone(&bridge.needs_small_batches),
             status,
         })
     }
@@ -110,11 +130,6 @@ impl Reader for RabbitReader {
 
     async fn read(&mut self) -> Result<Vec<(Message, u64)>, BrokerError> {
         let ended = || BrokerError::Unreachable("the broker ended the subscription".to_owned());
-        // All messages that were returned with an unreadable one are stored. Only a new consumer gets another limit.
-        if let Some(small_batches) = self.small_batches.as_ref().filter(|_| self.has_read_new) {
-            small_batches.store(false, Ordering::Relaxed);
-            return Err(BrokerError::NotSent);
-        }
         let deliveries = loop {
             if self.measured.is_some_and(|at| at.elapsed() >= MEASURE_INTERVAL) {
                 self.measure().await?;
@@ -143,8 +158,18 @@ impl Reader for RabbitReader {
         for delivery in deliveries {
             let delivery = delivery.map_err(|it| error(&it))?;
             let tag = delivery.delivery_tag;
-            self.has_read_new = !delivery.redelivered;
-            read.push((to_message(delivery, format!("{}-{tag}", self.position)), tag));
+            let n_returns = n_returns(&delivery);
+            // Any message that has returned may be the one that cannot be read.
+            let may_be_unreadable =
+                delivery.redelivered && self.needs_small_batches.load(Ordering::Relaxed);
+            if self.pace == Pace::OneAtATime && n_returns < N_RETURNS_ALONE && !may_be_unreadable {
+                let offset = text_header(&delivery.properties, STREAM_OFFSET);
+                self.pace =
+                    Pace::LastAlone { stream_offset: offset.and_then(|text| text.parse().ok()) };
+            }
+            let mut message = to_message(delivery, format!("{}-{tag}", self.position));
+            message.is_nearly_dropped = n_returns >= N_RETURNS_MAX;
+            read.push((message, tag));
         }
         Ok(read)
     }
@@ -161,28 +186,54 @@ impl Reader for RabbitReader {
 
     async fn acknowledge(&mut self, stored: Vec<u64>) -> Result<(), BrokerError> {
         let Some(last) = stored.last() else { return Ok(()) };
+        if let Pace::LastAlone { stream_offset } = self.pace {
+            self.read_ahead(stream_offset).await?;
+        }
         within(self.channel.basic_ack(*last, BasicAckOptions { multiple: true })).await
     }
 }
 
 impl RabbitReader {
+    /// Replaces the first consumer, because only a new one gets another limit. Its only message is stored and not yet
+    /// acknowledged, so no other is on its way, and another node may take over.
+    async fn read_ahead(&mut self, stream_offset: Option<i64>) -> Result<(), BrokerError> {
+        let mut arguments = FieldTable::default();
+        if let Some(offset) = stream_offset {
+            arguments
+                .insert(STREAM_OFFSET.into(), AMQPValue::LongLongInt(offset.saturating_add(1)));
+        }
+        let name = ShortString::truncated(self.consumer.as_str());
+        // A queue can be set to delete itself when it has no consumer.
+        let consumer =
+            within(consume(&self.channel, &self.queue, name, UNACKED_MAX, arguments)).await?;
+        let (_, messages) = self.subscription.as_mut().expect("it is not dropped yet");
+        let _first = mem::replace(messages, consumer.ready_chunks(BATCH_MESSAGES));
+        // The answer could wait behind deliveries.
+        let options = BasicCancelOptions { nowait: true };
+        within(self.channel.basic_cancel(first_name(&self.consumer), options)).await?;
+        self.pace = Pace::ReadingAhead;
+        self.needs_small_batches.store(false, Ordering::Relaxed);
+        Ok(())
+    }
+
     /// Warns if the broker may drop messages before they are stored.
     fn warn_of_loss(&self, first: Option<&Result<Delivery, Error>>) {
         let Some(Ok(first)) = first else { return };
         let queue = self.queue.as_str();
         let header = |name| text_header(&first.properties, name);
-        let stream = header("x-stream-offset").map(|_| {
+        let stream = header(STREAM_OFFSET).map(|_| {
             format!(
                 "{queue} is a stream. The bridge misses the messages that arrive while it is not \
                  connected; read a queue instead."
             )
         });
         self.status.set_warning("stream", stream);
-        let n_returns = header("x-delivery-count").and_then(|n| n.parse().ok()).unwrap_or(0);
+        let n_returns = n_returns(first);
         let returns = (n_returns >= N_RETURNS_NOTED).then(|| {
             format!(
-                "A message was returned to the queue {queue} {n_returns} times. RabbitMQ 4 drops a \
-                 message after 20 returns, unless the queue has a larger delivery-limit."
+                "A message was returned to the queue {queue} {n_returns} times. After {N_RETURNS_MAX} \
+                 returns, the bridge rejects a message that it cannot store. A queue with a delivery-limit below 20 \
+                 may drop it first."
             )
         });
         self.status.set_warning("delivery-limit", returns);
@@ -195,6 +246,31 @@ impl RabbitReader {
         self.status.set_lag(Some(within(found).await?.message_count().into()));
         Ok(())
     }
+}
+
+fn first_name(consumer: &str) -> ShortString {
+    ShortString::truncated(format!("{consumer}-first"))
+}
+
+async fn consume(
+    channel: &Channel,
+    queue: &ShortString,
+    name: ShortString,
+    n_unacked: u16,
+    arguments: FieldTable,
+) -> Result<Consumer, Error> {
+    channel.basic_qos(n_unacked, BasicQosOptions::default()).await?;
+    let options = BasicConsumeOptions::default();
+    channel.basic_consume(queue.clone(), name, options, arguments).await
+}
+
+/// Only a quorum queue counts them. A message can also have the count of a queue from which it was moved.
+fn n_returns(delivery: &Delivery) -> u64 {
+    if !delivery.redelivered {
+        return 0;
+    }
+    let count = text_header(&delivery.properties, "x-delivery-count");
+    count.and_then(|count| count.parse().ok()).unwrap_or(0)
 }
 
 /// Closes a connection, without reading all the deliveries that may precede the broker's answer.

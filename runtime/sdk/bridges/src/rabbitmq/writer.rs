@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
 use lapin::message::Delivery;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::protocol::AMQPSoftError;
@@ -22,7 +21,10 @@ use super::properties::{RoutingKey, properties_of, text_header};
 use super::topology::{find_queue, prepare_target};
 use super::{REQUEST_TIMEOUT, connect, error, soft_error, within};
 use crate::backoff::wall_ms;
-use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer, send_by_key};
+use crate::broker::{
+    Bridge, BrokerError, InFlight, Stored, Writer, check_sendable, send_by_key, send_round_in_turns,
+};
+use crate::flow::Flow;
 use crate::full_queues::FullQueues;
 use crate::message::Message;
 
@@ -36,6 +38,7 @@ const UNREAD_MESSAGES_MIN: u32 = 100;
 pub(crate) struct RabbitWriter {
     connection: Connection,
     channel: Channel,
+    outgoing: Arc<Flow>,
     exchange: ShortString,
     routing_key: RoutingKey,
     unroutable: Unroutable,
@@ -68,6 +71,7 @@ impl Writer for RabbitWriter {
         Ok(Self {
             connection,
             channel,
+            outgoing: Arc::clone(&bridge.outgoing),
             exchange: ShortString::truncated(exchange),
             routing_key,
             unroutable: if config.skip_unroutable { Unroutable::Skip } else { Unroutable::Retry },
@@ -98,11 +102,13 @@ impl Writer for RabbitWriter {
 
 impl RabbitWriter {
     async fn send_round(&self, messages: Vec<&Message>) -> Vec<Result<Stored, BrokerError>> {
-        let confirms = join_all(messages.iter().map(|message| self.publish(message))).await;
+        let publish = |message| self.publish(message);
+        let confirms = send_round_in_turns(&self.outgoing, messages, publish).await;
         confirms::results(confirms, self.unroutable)
     }
 
     async fn publish(&self, message: &Message) -> Result<Confirm, BrokerError> {
+        check_sendable(message)?;
         let key = self.routing_key.of(message);
         let frame_max = self.connection.configuration().frame_max();
         let properties = properties_of(message, &key, frame_max).map_err(BrokerError::Permanent)?;

@@ -6,7 +6,7 @@ use tidings_actors::publish::RawPublisher;
 use tidings_core::error::PublishError;
 use tidings_core::worker_batches::{Delivery, DeliveryResult, FinalError};
 use tidings_types::duplicate::DuplicateCheck;
-use tidings_types::event::NewEvent;
+use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadLetter;
@@ -15,7 +15,14 @@ use tidings_types::layout::records::{
     Event, RECORDS_HEADER_BYTES, emitted_bytes, only_event, single_event,
 };
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
+use tidings_types::name::TopicName;
 use tidings_types::offset::EventPosition;
+
+use crate::broker::Bridge;
+use crate::inbound::failure::Failure;
+use crate::inbound::reports::log_rejection;
+use crate::message::Received;
+use crate::refusal;
 
 /// Publishes the dead letter for the broker in the transaction that makes a copy a dead letter. Only
 /// [`DeliveryResult::Reacted`] can publish events, so it is the result of each such copy.
@@ -91,4 +98,24 @@ fn encode(
         return single_event(topic, &event);
     }
     single_event(topic, &NewEvent { headers: &added, payload: b"", ..event })
+}
+
+/// Publishes the report of a message that cannot become an event as a dead letter. The broker keeps the original.
+pub(super) async fn report(
+    bridge: &Bridge,
+    publisher: &RawPublisher,
+    topic: &TopicName,
+    reason: &str,
+    received: &Received,
+) -> Result<(), Failure> {
+    let topic = publisher.topic(topic).await?;
+    let Received { position, fields, .. } = received;
+    let payload = refusal::report(position, &bridge.config.topic, reason, fields).to_string();
+    let mut id = [0; ID_BYTES];
+    let time_ms = publisher.wall_ms();
+    let event = refusal::event(publisher.new_id(time_ms, &mut id), time_ms, &payload, fields);
+    publisher.publish_all(topic, &[event], &[]).await?;
+    bridge.status.refused();
+    log_rejection(bridge, reason, received);
+    Ok(())
 }

@@ -29,10 +29,11 @@ use tracing::{debug, warn};
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, BrokerError, Reader};
 use crate::inbound::failure::{Failure, interrupted};
-use crate::inbound::publishing::{first_request, refuse};
+use crate::inbound::publishing::first_request;
 use crate::message::{Defaults, Message, Received};
 use crate::record_ids::RecordIds;
 use crate::topics::copies::Copies;
+use crate::topics::dead_letter;
 use crate::topics::hand_over::HandOver;
 use crate::topics::partitions::{PartitionSession, Partitions};
 
@@ -533,7 +534,8 @@ impl<P: Rebalancing> Copier<P> {
                 }
                 Err(reason) => {
                     let topic = feed.dead_letters.topic();
-                    let refused = refuse(&feed.bridge, publisher, &topic, &reason, &received);
+                    let refused =
+                        dead_letter::report(&feed.bridge, publisher, &topic, &reason, &received);
                     refused.await.map_err(unstored)?;
                     feed.partitions().await_dead_letter(origin);
                 }
@@ -547,7 +549,7 @@ impl<P: Rebalancing> Copier<P> {
         drop(ids);
         let mut n_stored = 0;
         while n_stored < copies.len() {
-            let request = first_request(copies.get(n_stored..).unwrap_or_default());
+            let request = first_request(copies.iter().skip(n_stored).map(Received::event));
             let from = from.get(n_stored..n_stored + request.len()).unwrap_or_default();
             let stored = feed.copies.append(&self.node, topic, &request, from).await;
             let stored = stored.map_err(unstored)?;

@@ -1,5 +1,6 @@
 //! Publishes to a topic of the broker. Publishers get their result once the broker has confirmed.
 
+use std::iter;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,6 +23,11 @@ use crate::outbound::{Connection, Sender};
 
 /// Events that are sent together.
 const EVENTS_MAX: usize = 2_000;
+/// The size from which on no further publish joins them.
+const BYTES_MAX: usize = 1 << 20;
+/// How long a publish waits for those before it. After a longer wait, it could time out on its way, and its retry would
+/// load a slow link a second time.
+const QUEUED_MAX: Duration = Duration::from_millis(PUBLISH_TIMEOUT.as_millis() as u64 / 2);
 /// How long events are retried before their publishers get an error.
 const RETRY_MAX: Duration = PUBLISH_TIMEOUT.saturating_sub(Duration::from_secs(1));
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -32,6 +38,7 @@ pub(super) struct TopicPublisher(mpsc::UnboundedSender<Batch>);
 /// The events of one publish.
 struct Batch {
     events: Vec<Event>,
+    queued_at: Instant,
     reply: oneshot::Sender<Published>,
     /// Bounds the events without a result.
     _permit: Permit,
@@ -54,7 +61,7 @@ impl TopicPublisher {
         let events = records.events().map(|event| event.expect("it was just built")).collect();
         let (reply, result) = oneshot::channel();
         self.0
-            .send(Batch { events, reply, _permit: permit })
+            .send(Batch { events, queued_at: Instant::now(), reply, _permit: permit })
             .map_err(|_| PublishError::Stopping)?;
         Ok(Box::pin(async {
             match timeout(PUBLISH_TIMEOUT, result).await {
@@ -76,15 +83,7 @@ pub(super) fn new<W: Writer>(bridge: Arc<Bridge>) -> (TopicPublisher, TaskSpec) 
         let publishing = async move {
             let mut batches = batches.lock().await;
             while let Some(first) = batches.recv().await {
-                let mut n_events = first.events.len();
-                let mut waiting = vec![first];
-                while n_events < EVENTS_MAX
-                    && let Ok(next) = batches.try_recv()
-                {
-                    n_events += next.events.len();
-                    waiting.push(next);
-                }
-                publish(&mut sender, waiting).await;
+                publish(&mut sender, take_together(first, &mut batches)).await;
             }
             Ok(())
         };
@@ -93,8 +92,32 @@ pub(super) fn new<W: Writer>(bridge: Arc<Bridge>) -> (TopicPublisher, TaskSpec) 
     (TopicPublisher(publisher), TaskSpec { name: "publish", restart: Restart::Permanent, run })
 }
 
+/// The next publishes, which are sent together. Those that have waited too long fail.
+fn take_together(first: Batch, queue: &mut mpsc::UnboundedReceiver<Batch>) -> Vec<Batch> {
+    let mut taken = Vec::new();
+    let mut n_events = 0;
+    let mut n_bytes = 0;
+    for batch in iter::once(first).chain(iter::from_fn(|| queue.try_recv().ok())) {
+        if batch.queued_at.elapsed() >= QUEUED_MAX {
+            // The publisher may have stopped waiting.
+            let _ = batch.reply.send(Err(PublishError::Unavailable));
+            continue;
+        }
+        n_events += batch.events.len();
+        n_bytes += batch.events.iter().map(Event::encoded_bytes).sum::<usize>();
+        taken.push(batch);
+        if n_events >= EVENTS_MAX || n_bytes >= BYTES_MAX {
+            break;
+        }
+    }
+    taken
+}
+
 /// Sends all events, and gives each publisher its result.
 async fn publish<W: Writer>(sender: &mut Sender<W>, batches: Vec<Batch>) {
+    if batches.is_empty() {
+        return;
+    }
     let events: Vec<Event> = batches.iter().flat_map(|batch| &batch.events).cloned().collect();
     let mut results = send(sender, &events).await.into_iter();
     for Batch { events, reply, .. } in batches {

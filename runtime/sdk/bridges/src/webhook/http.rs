@@ -3,10 +3,11 @@
 use std::error::Error;
 use std::io;
 use std::iter::successors;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use encoding_rs::{Encoding, UTF_8};
 use httpdate::parse_http_date;
+use mime::Mime;
 use parking_lot::Mutex;
 use reqwest::header::{CONTENT_TYPE, DATE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
 use reqwest::{Client, Response, Url, redirect};
@@ -14,11 +15,8 @@ use tidings_cloudevents::percent;
 use tidings_config::config::WebhookConfig;
 use tidings_config::quantity::show_duration;
 use tidings_config::text_file;
+use tidings_config::tls::client_config;
 use tokio::time::timeout;
-use tokio_rustls::rustls::crypto::aws_lc_rs;
-use tokio_rustls::rustls::pki_types::CertificateDer;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use crate::webhook::receiver::{Answer, NoAnswer, Receiver};
 use crate::webhook::redaction::Redaction;
@@ -113,15 +111,24 @@ impl Receiver for HttpReceiver {
         let response = request.send().await.map_err(|error| self.describe(error))?;
         let status = response.status();
         let retry_after = retry_after(response.headers(), SystemTime::now());
+        let charset = charset(response.headers()).unwrap_or(UTF_8);
         let mut body = Vec::new();
         let is_complete = timeout(BODY_TIME_MAX, read(response, &mut body)).await == Ok(true);
-        Ok(Answer { status, retry_after, excerpt: self.redaction.excerpt(&body, is_complete) })
+        Ok(Answer {
+            status,
+            retry_after,
+            excerpt: self.redaction.excerpt(&charset.decode(&body).0, is_complete),
+        })
     }
 }
 
 fn new_client(config: &WebhookConfig, url: &Url, pem: Option<&[u8]>) -> Result<Client, String> {
+    let tls = client_config(pem, url.scheme() == "https").map_err(|error| {
+        let file = config.ca_file.display();
+        format!("ca_file {file}: {error}; specify a PEM file that contains an authority")
+    })?;
     Client::builder()
-        .tls_backend_preconfigured(tls(config, url, pem)?)
+        .tls_backend_preconfigured(tls)
         .user_agent(concat!("tidings/", env!("CARGO_PKG_VERSION")))
         .default_headers(headers(config)?)
         // Only the operator chooses who gets the events.
@@ -147,6 +154,12 @@ async fn read(mut response: Response, body: &mut Vec<u8>) -> bool {
         }
     }
     false
+}
+
+/// The character set that an answer declares.
+fn charset(headers: &HeaderMap) -> Option<&'static Encoding> {
+    let media_type: Mime = headers.get(CONTENT_TYPE)?.to_str().ok()?.parse().ok()?;
+    Encoding::for_label(media_type.get_param(mime::CHARSET)?.as_str().as_bytes())
 }
 
 /// The delay that the header `retry-after` asks for. The header has seconds or a date. A date is measured against the
@@ -199,32 +212,11 @@ fn credentials(client: &Client, url: &Url, config: &WebhookConfig) -> Result<Vec
     Ok(decoded.chain(parts.iter().map(ToString::to_string)).collect())
 }
 
-fn tls(config: &WebhookConfig, url: &Url, pem: Option<&[u8]>) -> Result<ClientConfig, String> {
-    let authorities = match pem {
-        None => rustls_native_certs::load_native_certs().certs,
-        Some(pem) => {
-            let parsed = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
-            parsed.map_err(|error| format!("ca_file {}: {error}", config.ca_file.display()))?
-        }
-    };
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(authorities);
-    if roots.is_empty() && url.scheme() == "https" {
-        return Err(
-            "ca_file: no certificate authority was found; specify a PEM file that contains one"
-                .to_owned(),
-        );
-    }
-    Ok(ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
-        .with_safe_default_protocol_versions()
-        .expect("the default provider has the default versions")
-        .with_root_certificates(roots)
-        .with_no_client_auth())
-}
-
 #[cfg(test)]
 mod tests {
-    use std::fs;
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+    use std::{fs, thread};
 
     use tidings_config::config::Secret;
 
@@ -257,6 +249,27 @@ mod tests {
         assert!(receiver.client().await.unwrap_err().starts_with("ca_file "));
         fs::write(&ca_file, "\n").unwrap();
         assert!(receiver.client().await.is_ok());
+    }
+
+    /// Read as UTF-8, its credential would be shown with a space after each letter.
+    #[tokio::test]
+    async fn an_answer_is_decoded_as_it_declares() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = Secret::new(format!("http://{}/sesame", listener.local_addr().unwrap()));
+        let server = thread::spawn(move || {
+            let (mut socket, _) = listener.accept().unwrap();
+            let mut lines = BufReader::new(&socket).lines();
+            assert!(lines.any(|line| line.unwrap().is_empty()));
+            let body: Vec<_> = "ü /sesame".encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let head = "HTTP/1.1 404 No\r\ncontent-type: text/plain; charset=UTF-16LE\r\n";
+            write!(socket, "{head}content-length: {}\r\n\r\n", body.len()).unwrap();
+            socket.write_all(&body).unwrap();
+        });
+        let receiver = HttpReceiver::new(&WebhookConfig { url, ..Default::default() }).unwrap();
+        let request = Request { headers: HeaderMap::new(), body: "".into() };
+        let Ok(answer) = receiver.post(request).await else { panic!("no answer") };
+        assert_eq!(answer.excerpt, "ü /***");
+        server.join().unwrap();
     }
 
     #[test]

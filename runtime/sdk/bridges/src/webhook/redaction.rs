@@ -18,8 +18,8 @@ impl Redaction {
     }
 
     /// The start of a body, on one line and without credentials.
-    pub(super) fn excerpt(&self, body: &[u8], is_complete: bool) -> String {
-        let text = String::from_utf8_lossy(body).replace(char::is_control, " ");
+    pub(super) fn excerpt(&self, body: &str, is_complete: bool) -> String {
+        let text = body.replace(char::is_control, " ");
         // The first half of a credential would not be recognised.
         let text = if is_complete { &text } else { text.trim_end_matches(char::is_alphanumeric) };
         let tokens: Vec<_> = text.split_whitespace().map(|token| self.hide(token)).collect();
@@ -64,9 +64,9 @@ mod tests {
             ("expected whsec_AB+CD/EF=", "expected ***"),
             ("two\r\n\u{1b}lines", "two lines"),
         ] {
-            assert_eq!(redaction.excerpt(body.as_bytes(), true), expected);
+            assert_eq!(redaction.excerpt(body, true), expected);
         }
-        assert_eq!(redaction.excerpt(b"no route /in/sesa", false), "no route /***/");
-        assert_eq!(redaction.excerpt(&[b'a'; 1_000], true).len(), EXCERPT_CHARS_MAX);
+        assert_eq!(redaction.excerpt("no route /in/sesa", false), "no route /***/");
+        assert_eq!(redaction.excerpt(&"a".repeat(1_000), true).len(), EXCERPT_CHARS_MAX);
     }
 }

@@ -2,7 +2,6 @@
 
 use std::error::Error;
 use std::iter::successors;
-use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
@@ -11,10 +10,7 @@ use reqwest::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue};
 use reqwest::{Client, StatusCode, Url, redirect};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tokio_rustls::rustls::crypto::aws_lc_rs;
-use tokio_rustls::rustls::pki_types::CertificateDer;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use tidings_config::tls::client_config;
 
 use crate::client::settings::{Credentials, Settings};
 use crate::error::{InvalidSettings, Unavailable};
@@ -56,7 +52,10 @@ impl Http {
             return Err(invalid("url", "it must begin with http:// or https://"));
         }
         let client = Client::builder()
-            .tls_backend_preconfigured(tls(settings.ca_pem.as_deref(), &base)?)
+            .tls_backend_preconfigured(
+                client_config(settings.ca_pem.as_deref(), base.scheme() == "https")
+                    .map_err(|error| invalid("ca_pem", error))?,
+            )
             .user_agent(concat!("tidings/", env!("CARGO_PKG_VERSION")))
             .default_headers(headers(settings.credentials.as_ref())?)
             // A redirect usually leads to a login page.
@@ -174,26 +173,6 @@ fn headers(credentials: Option<&Credentials>) -> Result<HeaderMap, InvalidSettin
     value.set_sensitive(true);
     headers.insert(AUTHORIZATION, value);
     Ok(headers)
-}
-
-fn tls(ca_pem: Option<&[u8]>, url: &Url) -> Result<ClientConfig, InvalidSettings> {
-    let authorities = match ca_pem {
-        None => rustls_native_certs::load_native_certs().certs,
-        Some(pem) => {
-            let parsed = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
-            parsed.map_err(|error| invalid("ca_pem", error))?
-        }
-    };
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(authorities);
-    if roots.is_empty() && url.scheme() == "https" {
-        return Err(invalid("ca_pem", "no certificate authority was found"));
-    }
-    Ok(ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
-        .with_safe_default_protocol_versions()
-        .expect("the default provider has the default versions")
-        .with_root_certificates(roots)
-        .with_no_client_auth())
 }
 
 /// The two innermost causes of an error, without the URL. The outer causes only name the layers of the client.

@@ -2,16 +2,14 @@
 
 use std::error::Error;
 use std::iter::successors;
-use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
 use reqwest::{Client, redirect};
 use tidings_actors::telemetry::spans;
+use tidings_config::tls::client_config;
 use tokio::runtime::Builder;
-use tokio_rustls::rustls::crypto::aws_lc_rs;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tracing::warn;
 
 /// The timeout of an export, which is the default of OTLP.
@@ -27,7 +25,10 @@ impl CollectorClient {
     /// `SSL_CERT_FILE`.
     pub(super) fn new(has_tls: bool) -> Result<Self, HttpError> {
         let builder = Client::builder()
-            .tls_backend_preconfigured(tls(has_tls)?)
+            .tls_backend_preconfigured(
+                client_config(None, has_tls)
+                    .map_err(|error| format!("{error}; name a PEM file in SSL_CERT_FILE"))?,
+            )
             .no_proxy()
             .redirect(redirect::Policy::none())
             .pool_max_idle_per_host(0)
@@ -73,19 +74,4 @@ impl HttpClient for CollectorClient {
 
 fn root_cause(error: &dyn Error) -> &dyn Error {
     successors(Some(error), |&error| error.source()).last().unwrap_or(error)
-}
-
-fn tls(is_used: bool) -> Result<ClientConfig, HttpError> {
-    let mut roots = RootCertStore::empty();
-    if is_used {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        if roots.is_empty() {
-            return Err(
-                "no certificate authority was found; name a PEM file in SSL_CERT_FILE".into()
-            );
-        }
-    }
-    let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions()?.with_root_certificates(roots);
-    Ok(builder.with_no_client_auth())
 }

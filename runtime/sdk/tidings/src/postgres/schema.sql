@@ -1,4 +1,10 @@
 -- The outbox and the inbox of tidings, for PostgreSQL 13 or newer. Running this again changes nothing.
+do $$ begin
+    if current_setting('server_version_num')::integer < 130000 then
+        raise 'the server runs PostgreSQL %, but tidings needs 13 or newer', current_setting('server_version');
+    end if;
+end $$;
+
 create schema if not exists tidings;
 
 -- A service inserts its events here, in the transaction that changes its own tables.

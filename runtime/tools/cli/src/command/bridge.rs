@@ -1,13 +1,16 @@
-//! `tidings bridge`: list, show, pause, resume and set up bridges to other brokers, outboxes and webhooks.
+//! `tidings bridge`: list, show, pause, resume, retry and set up bridges to other brokers, outboxes and webhooks.
 
 use clap::{Args, Subcommand};
-use tidings::api::routes::{ListBridges, PauseService, ResumeService};
-use tidings::api::{BridgeDirection, BridgeInfo, BridgeState, PauseRequest};
+use tidings::api::routes::{ListBridges, PauseService, ResumeService, RetryRejected};
+use tidings::api::{
+    BridgeDirection, BridgeInfo, BridgeState, PauseRequest, RetryRejectedInfo, RetryRejectedRequest,
+};
 use tidings_actors::status::bridge::bridge_group;
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
+use tidings_command::progress;
 
 #[cfg(feature = "postgres")]
 use crate::command::outbox;
@@ -23,6 +26,8 @@ pub(crate) enum Command {
     Pause(Name),
     /// Resume copying from the first event not yet copied
     Resume(Name),
+    /// Retry the messages that an inbound bridge has rejected, with its current settings
+    Retry(Name),
     /// Print the SQL that creates the outbox and the inbox in PostgreSQL, for psql or your migration tool
     #[cfg(feature = "postgres")]
     OutboxSql(outbox::Roles),
@@ -65,9 +70,50 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 .await?;
             print(&client, output, &bridge).await?;
         }
+        Command::Retry(Name { bridge }) => retry(&context.client()?, output, &bridge).await?,
         #[cfg(feature = "postgres")]
         Command::OutboxSql(roles) => outbox::print_sql(context, &roles)?,
         Command::WebhookSecret => webhook::print_secret(context)?,
+    }
+    Ok(())
+}
+
+async fn retry(client: &NodeClient, output: &Output, name: &str) -> Result<(), CliError> {
+    let group = bridge_group(name);
+    let bar = progress::events(output, None);
+    let mut request = RetryRejectedRequest::default();
+    let mut all = RetryRejectedInfo::default();
+    while request.end.is_none_or(|end| all.next < end) {
+        let part = client.call(RetryRejected::request(&group, &request)).await?;
+        bar.inc(part.retried);
+        request.end = Some(part.end);
+        all = RetryRejectedInfo {
+            retried: all.retried + part.retried,
+            copied: all.copied + part.copied,
+            rejected: all.rejected + part.rejected,
+            skipped: all.skipped + part.skipped,
+            ..part
+        };
+    }
+    bar.finish_and_clear();
+    output.one(&all, |all| match all.retried {
+        0 => "no rejected message waits for a retry".to_owned(),
+        n_retried => format!(
+            "retried {}: {} copied, {} rejected again",
+            count_noun(n_retried, "message"),
+            count_noun(all.copied, "event"),
+            count(all.rejected)
+        ),
+    })?;
+    if all.skipped > 0 {
+        output.warn(&format!(
+            "skipped {} without a whole message, such as those of losses or of earlier releases",
+            count_noun(all.skipped, "report")
+        ));
+    }
+    match all.rejected {
+        0 => output.next(&[&format!("tidings bridge show {name}")]),
+        _ => output.next(&[&format!("tidings tail {group}.refused --from {}", all.end)]),
     }
     Ok(())
 }
@@ -83,9 +129,15 @@ async fn print(client: &NodeClient, output: &Output, name: &str) -> Result<(), C
         BridgeDirection::In => format!("tidings tail bridge.{name}.refused --from start"),
         _ => format!("tidings dead ls bridge.{name}"),
     };
+    let can_retry = bridge.direction == BridgeDirection::In
+        && !bridge.url.starts_with("postgres")
+        && !name.starts_with("broker.");
     match bridge.state {
         BridgeState::Paused => output.next(&[&format!("tidings bridge resume {name}")]),
-        _ if bridge.refused > 0 => output.next(&[&refused]),
+        _ if bridge.refused > bridge.retried && can_retry => {
+            output.next(&[&refused, &format!("tidings bridge retry {name}")]);
+        }
+        _ if bridge.refused > bridge.retried => output.next(&[&refused]),
         BridgeState::Running | BridgeState::Idle => output.next(&["tidings bridge ls"]),
         _ => output.next(&["tidings status"]),
     }
