@@ -10,11 +10,10 @@ use serde_json::Value;
 use crate::endpoint::{Endpoint, HasBody, Permission, routes};
 #[allow(clippy::wildcard_imports, reason = "the table names most types of these modules")]
 use crate::{
-    RetryRejectedInfo, RetryRejectedRequest, activations::*, asks::*, backup::*, bridges::*,
-    cancellations::*, cell_list::*, cells::*, chain::*, cluster::*, credentials::*,
-    dead_letters::*, entries::*, erasures::*, events::*, fields::*, instances::*, leases::*,
-    problem::*, publish::*, request::*, runs::*, schedules::*, schemas::*, services::*, state::*,
-    steps::*, supervisors::*, test_mode::*, topics::*, work::*,
+    activations::*, asks::*, backup::*, bridges::*, cancellations::*, cell_list::*, cells::*,
+    chain::*, cluster::*, credentials::*, dead_letters::*, entries::*, erasures::*, events::*,
+    fields::*, instances::*, leases::*, problem::*, publish::*, request::*, runs::*, schedules::*,
+    schemas::*, services::*, state::*, steps::*, supervisors::*, test_mode::*, topics::*, work::*,
 };
 
 // The gateway searches the table from the top, so the routes of publishers and consumers come first.

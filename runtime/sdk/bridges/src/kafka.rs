@@ -66,8 +66,11 @@ const COMMON: [(&str, &str); 5] = [
 /// The client drops a response that takes longer than `socket.timeout.ms`, and asks for the same again. Other requests
 /// wait behind it.
 const FETCH_BYTES: (&str, &str) = ("fetch.max.bytes", "2097152");
-const CONSUMER: [(&str, &str); 10] = [
+/// The broker cuts the batch that reaches a limit, and sends it again. With equal limits, that happens once in a fetch.
+const PARTITION_FETCH_BYTES: (&str, &str) = ("max.partition.fetch.bytes", FETCH_BYTES.1);
+const CONSUMER: [(&str, &str); 11] = [
     FETCH_BYTES,
+    PARTITION_FETCH_BYTES,
     ("auto.offset.reset", "earliest"),
     ("check.crcs", "true"),
     // Positions are stored here once the events are stored, and the client commits them.

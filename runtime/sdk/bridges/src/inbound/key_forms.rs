@@ -85,7 +85,7 @@ mod tests {
     use super::*;
     use crate::message::{Defaults, Message};
 
-    fn received((key, form): (&str, &str)) -> Received {
+    fn received(key: &str, form: &str) -> Received {
         let mut message = Message { key: key.to_owned(), ..Message::default() };
         if form == BINARY {
             message.headers.push((KEY_ENCODING.to_owned(), headers::HEX.to_owned()));
@@ -98,7 +98,7 @@ mod tests {
         let known = [(2, Bytes::from(TEXT))].into();
         let keys =
             [("ff00", BINARY), ("ff00", TEXT), ("FF00", TEXT), ("6162", TEXT), ("10", BINARY)];
-        let mut events = keys.map(received);
+        let mut events = keys.map(|(key, form)| received(key, form));
         let new = admit(&known, &mut events.each_mut());
         assert_eq!(events.each_ref().map(Received::is_refused), [false, true, false, false, true]);
         assert_eq!(new, [(4, Bytes::from(BINARY))].into());

@@ -22,18 +22,18 @@ use tokio::sync::{Notify, watch};
 
 use super::incidents::{Incidents, Place};
 use super::member::log_refused;
-use super::{FETCH_BYTES, client_config, unreachable};
+use super::{FETCH_BYTES, PARTITION_FETCH_BYTES, client_config, unreachable};
 use crate::broker::BrokerError;
 
 const CONSUMER: [(&str, &str); 10] = [
     FETCH_BYTES,
+    PARTITION_FETCH_BYTES,
     ("check.crcs", "true"),
     // A new reader has to wait until the open request ends, and an idle cell makes a request this often.
     ("fetch.wait.max.ms", "250"),
     ("fetch.error.backoff.ms", "100"),
     // For each partition.
     ("queued.max.messages.kbytes", "512"),
-    ("max.partition.fetch.bytes", "524288"),
     ("fetch.queue.backoff.ms", "10"),
     ("socket.nagle.disable", "true"),
     ("reconnect.backoff.max.ms", "1000"),
