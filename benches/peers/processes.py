@@ -71,6 +71,10 @@ def wait_until(is_done: Callable[[], object], seconds: float = 90) -> None:
     sys.exit(f"not done after {seconds} s: {reason}")
 
 
+def wait_for_port(port: int) -> None:
+    wait_until(lambda: socket.create_connection(("127.0.0.1", port)).close())
+
+
 def cpu_us(pid: int) -> float:
     """The CPU time of a process. The id of its clock is the result of `clock_getcpuclockid`."""
     return time.clock_gettime(~pid << 3 | 2) * 1e6
