@@ -72,7 +72,7 @@ def test_the_page_names_the_pinned_version(
 
 
 def test_the_applications_contain_the_code_on_the_page() -> None:
-    for language, files in [("go", "*/main.go"), ("java", "*/Shop.java"), ("python", "*/shop.py")]:
+    for language, files in [("go", "*/main.go"), ("java", "*/Shop.java"), ("text", "*/shop.py")]:
         sources = " ".join(" ".join(path.read_text().split()) for path in HERE.glob(files))
         assert blocks(language)
         for block in blocks(language):

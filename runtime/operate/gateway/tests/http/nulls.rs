@@ -138,6 +138,7 @@ fn parsed(schema: &str, body: &Value) -> String {
         "ResetRequest" => print::<api::ResetRequest>(json),
         "RestartRunRequest" => print::<api::RestartRunRequest>(json),
         "RetireRequest" => print::<api::RetireRequest>(json),
+        "RetryRejectedRequest" => print::<api::RetryRejectedRequest>(json),
         "RetryRequest" => print::<api::RetryRequest>(json),
         "RunSelector" => print::<api::RunSelector>(json),
         "SeekRequest" => print::<api::SeekRequest>(json),
