@@ -207,6 +207,7 @@ call("discard", {"all": True}, service="billing")
 call("seek", {"topic": "orders", "to": "start", "dry_run": True}, service="billing")
 call("resumeService", {}, service="billing")
 call("restartService", {}, service="carts")
+call("retryRejected", {"end": 7}, 404, service="bridge.none")
 
 # Schedules.
 call("setSchedule", {"cron": "@yearly", "topic": "reports", "type": "report.due.v1"}, name="report")
