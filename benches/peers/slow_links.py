@@ -128,12 +128,12 @@ class Node(NamedTuple):
 
 
 class Transfer(NamedTuple):
-    """One direction. `count` returns the events that have crossed since `start` was called."""
+    """One direction. `progress` returns the events that have crossed since `start` was called."""
 
     node: Node
     bridge: str
     start: Callable[[], object]
-    count: Callable[[], int]
+    progress: Callable[[], int]
 
     @classmethod
     def of_bridge(cls, node: Node, name: str) -> "Transfer":
@@ -213,7 +213,7 @@ class Scene:
         self.publish(sender)
         yield Transfer.of_bridge(sender, "cell")
         yield Transfer.of_bridge(owner, "cell")._replace(
-            count=lambda: owner.call(f"/v1/topics/{TOPIC}")["end"]
+            progress=lambda: owner.call(f"/v1/topics/{TOPIC}")["end"]
         )
 
 
@@ -249,7 +249,7 @@ def run(scene: Scene, transfer: Transfer, mbit: int, label: str) -> bool:
     limit_link(mbit)
     began, slowest, is_throttled = time.monotonic(), 0.0, False
     transfer.start()
-    while (n_crossed := transfer.count()) < scene.n_events:
+    while (n_crossed := transfer.progress()) < scene.n_events:
         if time.monotonic() - began > seconds_max:
             break
         time.sleep(0.1)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
-import pika  # type: ignore[import-untyped]
+import pika  # type: ignore[import-not-found, import-untyped, unused-ignore]
 from framework_apps import HERE, run
 
 PAGE = (HERE.parent.parent / "docs/recipes/frameworks.md").read_text()
