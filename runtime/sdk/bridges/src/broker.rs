@@ -194,7 +194,7 @@ pub(crate) enum BrokerError {
     /// twice.
     #[error("an earlier event of its key was refused")]
     HeldBack,
-    /// Other messages have kept the link busy, so it was not sent. That is no failure.
+    /// Other messages have kept the link busy, so it was not sent. That does not count as a failed attempt.
     #[error("the link to the broker is busy")]
     Busy,
     /// The broker does not accept the message now.

@@ -17,6 +17,7 @@ use tidings_node::handle::NodeHandle;
 use tidings_node::handle::sources::SourceBatch;
 use tidings_node::storage::reader::StoredEvent;
 use tidings_types::erasure::REPORT_TYPE;
+use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers::SOURCE;
 use tidings_types::offset::Offset;
@@ -106,7 +107,11 @@ async fn retry(
         return Ok(info);
     }
     let mut page = Page::default();
-    node.reader().scan(backlog.topic, start, |stored| page.take(&stored, end)).await?;
+    let fill_page = |stored: StoredEvent| {
+        page.take(&stored, end);
+        page.ends_with(&stored.event.as_new()).then_some(())
+    };
+    node.reader().scan(backlog.topic, start, fill_page).await?;
     let next = page.end_before_unfinished(wall_ms()).unwrap_or(end).min(end);
     if next == start {
         return Err(Failure::UnfinishedReport(start));
@@ -163,61 +168,78 @@ async fn find_backlog(bridge: &Bridge, node: &NodeHandle) -> Result<Option<Backl
 /// Ends the notice about this node's rejected messages once no report waits.
 async fn note_if_all_retried(bridge: &Bridge, node: &NodeHandle) {
     let info = bridge.status.info(wall_ms());
-    let is_done = async || match find_backlog(bridge, node).await {
-        Ok(Some(backlog)) => backlog.position > 0 && backlog.offsets.is_empty(),
-        Ok(None) | Err(_) => false,
-    };
+    if info.refused <= info.retried || !is_all_retried(bridge, node).await {
+        return;
+    }
     // A follower may not have applied its own last report yet.
-    if info.refused > info.retried
-        && is_done().await
-        && node.catch_up().await.is_ok()
-        && is_done().await
-    {
+    let has_caught_up = node.catch_up().await.is_ok();
+    if has_caught_up && is_all_retried(bridge, node).await {
         bridge.status.set_retried(info.refused);
     }
 }
 
+async fn is_all_retried(bridge: &Bridge, node: &NodeHandle) -> bool {
+    match find_backlog(bridge, node).await {
+        Ok(Some(backlog)) => backlog.position > 0 && backlog.offsets.is_empty(),
+        Ok(None) | Err(_) => false,
+    }
+}
+
 impl Page {
-    /// Takes the next event of the topic. Returns `Some` once it needs no more.
-    fn take(&mut self, stored: &StoredEvent, end: Offset) -> Option<()> {
+    /// Takes the next event of the topic. Reports at or after `end` belong to a later retry.
+    fn take(&mut self, stored: &StoredEvent, end: Offset) {
         let StoredEvent { offset, event, .. } = stored;
+        self.n_bytes += event.payload().len();
         // Whoever may publish to this topic must not get events into the bridge's topic that way.
-        let is_own = event.publisher().is_none() && event.header(SOURCE).is_none();
-        let event = event.as_new();
-        self.n_bytes += event.payload.len();
-        if is_own && event.kind == REPORT_TYPE {
-            self.last_report = *offset;
-            let is_full = self.reports.len() >= PAGE_REPORTS
-                || (self.n_bytes >= PAGE_BYTES && !self.reports.is_empty());
-            if is_full || *offset >= end {
-                self.next.get_or_insert(*offset);
-            } else {
-                let report = Report::parse(event.payload);
-                if report.as_ref().is_some_and(|report| !report.is_complete()) {
-                    self.incomplete.insert(event.id.to_owned(), self.reports.len());
-                }
-                self.reports.push(PageReport { offset: *offset, time_ms: event.time_ms, report });
-            }
-        } else if is_own
-            && let Some(id) = Report::id_for(&event)
+        if event.publisher().is_some() || event.header(SOURCE).is_some() {
+            return;
+        }
+        if event.kind() == REPORT_TYPE {
+            self.take_report(*offset, &event.as_new(), end);
+        } else {
+            self.take_part(&event.as_new());
+        }
+    }
+
+    fn take_report(&mut self, offset: Offset, event: &NewEvent<'_>, end: Offset) {
+        self.last_report = offset;
+        let is_full = self.reports.len() >= PAGE_REPORTS
+            || (self.n_bytes >= PAGE_BYTES && !self.reports.is_empty());
+        if is_full || offset >= end {
+            self.next.get_or_insert(offset);
+            return;
+        }
+        let report = Report::parse(event.payload);
+        if report.as_ref().is_some_and(|report| !report.is_complete()) {
+            self.incomplete.insert(event.id.to_owned(), self.reports.len());
+        }
+        self.reports.push(PageReport { offset, time_ms: event.time_ms, report });
+    }
+
+    fn take_part(&mut self, event: &NewEvent<'_>) {
+        if let Some(id) = Report::id_for(event)
             && let Some(&idx) = self.incomplete.get(id)
             && let Some(PageReport { report: Some(report), .. }) = self.reports.get_mut(idx)
         {
-            report.add(&event);
+            report.add(event);
             if report.is_complete() {
                 self.incomplete.remove(id);
             }
         }
+    }
+
+    /// Whether the page needs none of the events after this one.
+    fn ends_with(&self, event: &NewEvent<'_>) -> bool {
         let waits = |&idx: &usize| {
             let found = self.reports.get(idx);
             found.is_some_and(|found| {
                 event.time_ms < found.time_ms + PARTS_WITHIN_MS || event.kind != REPORT_TYPE
             })
         };
-        (self.next.is_some() && !self.incomplete.values().any(waits)).then_some(())
+        self.next.is_some() && !self.incomplete.values().any(waits)
     }
 
-    /// Leaves out the reports from the first one on whose parts may still come, and returns where the next page begins.
+    /// Ends the page before the first report whose parts may still come, and returns where the next page begins.
     /// The message of any other incomplete report was not acknowledged, so the bridge has read it again.
     fn end_before_unfinished(&mut self, now_ms: u64) -> Option<Offset> {
         let is_unfinished = |found: &PageReport| {

@@ -1,7 +1,7 @@
 //! The channels of cells at Kafka. Each is one partition of a topic.
 //!
-//! Large messages have a producer of their own, and the channel of the cell has a consumer of its own. So no call, reply
-//! or question about offsets waits behind packs in a connection.
+//! Large messages have a producer of their own, and the channel of the cell has a consumer of its own. So no small call
+//! or reply waits behind packs in a connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

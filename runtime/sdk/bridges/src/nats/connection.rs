@@ -57,7 +57,7 @@ pub(super) fn is_forbidden(server_error: &str) -> bool {
 #[derive(Clone)]
 pub(super) struct Connection {
     pub(super) context: Context,
-    /// The way of bulk data. If it is a second socket, no request waits behind that.
+    /// Carries bulk data. If it has its own socket, no request waits behind that data.
     pub(super) bulk: Arc<Lane>,
     /// The client of each socket.
     clients: Arc<[Client]>,

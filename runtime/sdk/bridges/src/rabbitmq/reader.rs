@@ -37,11 +37,11 @@ const BATCH_MESSAGES: usize = 1_000;
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 /// The bytes that are read from the socket while a batch is stored.
 const READ_AHEAD_BYTES: usize = 4 << 20;
-/// The number of returns from which on a message is read alone.
+/// After this many returns, a message is read alone.
 const N_RETURNS_ALONE: u64 = 2;
-/// The number of returns from which on the bridge warns of the queue's delivery limit.
+/// After this many returns, the bridge warns of the queue's delivery limit.
 const N_RETURNS_NOTED: u64 = 5;
-/// The number of returns from which on a message counts as nearly dropped. It is half of the default delivery limit.
+/// After this many returns, a message counts as nearly dropped. It is half of the default delivery limit.
 const N_RETURNS_MAX: u64 = 10;
 
 /// How many messages the broker sends before the first is acknowledged.
