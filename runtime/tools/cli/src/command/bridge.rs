@@ -27,7 +27,10 @@ pub(crate) enum Command {
     /// Resume copying from the first event not yet copied
     Resume(Name),
     /// Retry the messages that an inbound bridge has rejected, with its current settings
-    Retry(Name),
+    Retry {
+        /// Name of the inbound bridge
+        bridge: String,
+    },
     /// Print the SQL that creates the outbox and the inbox in PostgreSQL, for psql or your migration tool
     #[cfg(feature = "postgres")]
     OutboxSql(outbox::Roles),
@@ -70,7 +73,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 .await?;
             print(&client, output, &bridge).await?;
         }
-        Command::Retry(Name { bridge }) => retry(&context.client()?, output, &bridge).await?,
+        Command::Retry { bridge } => retry(&context.client()?, output, &bridge).await?,
         #[cfg(feature = "postgres")]
         Command::OutboxSql(roles) => outbox::print_sql(context, &roles)?,
         Command::WebhookSecret => webhook::print_secret(context)?,
