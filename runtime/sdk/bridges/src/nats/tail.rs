@@ -16,7 +16,7 @@ use futures_util::StreamExt;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::connection::{Interruptions, unreachable};
 use super::lane::{Allowance, BACKLOG_PULL_TIMEOUT, End, Grant, Lane};
@@ -30,6 +30,10 @@ const DELIVERIES_MAX: usize = PULL_MESSAGES + 100;
 const INACTIVE_MAX: Duration = Duration::from_secs(30);
 /// The heartbeats that may be missing before the reader gives up.
 const SILENT_HEARTBEATS_MAX: u32 = 2;
+
+/// How long the other servers of a cluster may need to learn of a new consumer, and the pause between requests meanwhile.
+const KNOWN_WITHIN: Duration = Duration::from_secs(1);
+const UNKNOWN_PAUSE: Duration = Duration::from_millis(20);
 
 /// Which messages to read.
 pub(super) struct Start<'a> {
@@ -140,6 +144,7 @@ impl Tail {
 
 impl Puller {
     async fn run(&mut self) -> Result<Infallible, BrokerError> {
+        let created = Instant::now();
         loop {
             // Only one request's messages are in memory.
             drop(self.deliveries.reserve_many(DELIVERIES_MAX).await.map_err(unreachable)?);
@@ -155,6 +160,11 @@ impl Puller {
                     if grant.take(n_bytes, n_pending, usize::MAX) {
                         break End::Filled;
                     }
+                } else if message.status == Some(StatusCode::NO_RESPONDERS)
+                    && created.elapsed() < KNOWN_WITHIN
+                {
+                    sleep(UNKNOWN_PAUSE).await;
+                    self.ask(&grant).await?;
                 } else if let Some(end) = self.take_status(&message).await? {
                     break end;
                 }
