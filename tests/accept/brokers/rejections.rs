@@ -45,6 +45,7 @@ pub(super) fn assert_retries_work(kind: Kind) {
 
     node.run("erase --key eve --topic orders");
     node.serve(&(bridges + "key_from = ['/customer']\n"));
+    node.status_shows(&["tidings bridge retry in"]);
     let schema = node.folder.write("schema.json", r#"{"properties":{"n":{"minimum":1}}}"#);
     node.run(&format!("schema put orders a.v1 {}", schema.display()));
     assert_eq!(retry(&node, "in"), json!([1_202, 1_200, 1]));
@@ -55,6 +56,7 @@ pub(super) fn assert_retries_work(kind: Kind) {
     assert_eq!(retry(&node, "in"), json!([1, 1, 0]));
     assert_eq!(retry(&node, "in"), json!([0, 0, 0]));
     assert!(!node.status().to_string().contains("has rejected"));
+    wait_until(PATIENCE, || !node.status().to_string().contains("earlier reports"));
     let brief = |event: &Value| json!([event["id"], event["key"], event["data"]]);
     let expected = (1..=1_200).chain([0]).map(|n| json!([format!("e{n}"), "ada", {"n": n}]));
     assert!(node.events("orders").iter().map(brief).eq(expected));
@@ -82,4 +84,20 @@ fn a_text_key_never_joins_the_binary_key_that_it_spells() {
     assert_eq!(retry(&node, "in"), json!([1, 1, 0]));
     let keys: Vec<_> = node.events("orders").iter().map(|event| event["key"].clone()).collect();
     assert_eq!(keys, ["ff00", "66663030"]);
+}
+
+#[test]
+#[ignore = "broker"]
+fn a_key_from_a_field_is_never_taken_for_a_binary_key() {
+    let broker = Broker::any(Kind::Kafka);
+    let bridges = there_and_back(&broker) + "derived = true\n";
+    let mut node = Node::serving(&bridges);
+    let binary = json!({"key": "ff00", "headers": [["kafka-key-encoding", "hex"]]});
+    node.publish_fields("sent", [binary, json!({"key": "ee11", "data": {"customer": "ee11"}})]);
+    node.bridge_becomes("in", json!({"copied": 1, "refused": 1}));
+
+    node.serve(&(bridges + "key_from = ['/customer']\n"));
+    assert_eq!(retry(&node, "in"), json!([1, 1, 0]));
+    let keys: Vec<_> = node.events("orders").iter().map(|event| event["key"].clone()).collect();
+    assert_eq!(keys, ["ff00", "ee11"]);
 }

@@ -29,8 +29,10 @@ pub(super) async fn reject_lookalikes(
     events: &mut [&mut Received],
 ) -> Result<(), CommandError> {
     let config = &bridge.config;
-    let guesses = config.connection.scheme() == "kafka" && config.key_format == KeyFormat::Text;
-    if !guesses || !events.iter().any(|received| form_of(received).is_some()) {
+    let mixes_forms = config.connection.scheme() == "kafka"
+        && config.key_format == KeyFormat::Text
+        && config.key_from.is_empty();
+    if !mixes_forms || !events.iter().any(|received| form_of(received).is_some()) {
         return Ok(());
     }
     let name = format!("kafka keys {}", topic.get());

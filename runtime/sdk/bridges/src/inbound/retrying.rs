@@ -16,12 +16,13 @@ use tidings_cloudevents::Binding;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::sources::SourceBatch;
 use tidings_node::storage::reader::StoredEvent;
+use tidings_types::effect::Refused;
 use tidings_types::erasure::REPORT_TYPE;
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers::SOURCE;
 use tidings_types::offset::Offset;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::backoff::wall_ms;
 use crate::broker::Bridge;
@@ -90,6 +91,28 @@ pub(super) async fn serve(bridge: &Bridge, node: &NodeHandle, binding: Binding) 
     }
 }
 
+/// Warns until the reports from before this task's start are retried, because the count of rejections begins at zero.
+pub(super) async fn warn_of_earlier_reports(bridge: &Bridge, node: &NodeHandle) {
+    while node.catch_up().await.is_err() {
+        sleep(CHECK_INTERVAL).await;
+    }
+    let Ok(Some(earlier)) = find_backlog(bridge, node).await else { return };
+    let warning = format!(
+        "The topic {} has earlier reports that were not retried. Read them, fix the cause, and run `tidings bridge \
+         retry {}`.",
+        bridge.refused_topic(),
+        bridge.name
+    );
+    while let Ok(Some(backlog)) = find_backlog(bridge, node).await
+        && backlog.topic == earlier.topic
+        && backlog.offsets.start < earlier.offsets.end
+    {
+        bridge.status.set_warning("retry", Some(warning.clone()));
+        sleep(CHECK_INTERVAL).await;
+    }
+    bridge.status.set_warning("retry", None);
+}
+
 async fn retry(
     bridge: &Bridge,
     node: &NodeHandle,
@@ -136,7 +159,11 @@ async fn retry(
     let mut batch = SourceBatch::after(backlog.position);
     let offset = Bytes::copy_from_slice(&next.get().to_le_bytes());
     batch.end_at(backlog.position + 1, [(backlog.topic.get(), offset)].into());
-    node.append_from_source(&source_name(bridge), batch).await?;
+    match node.append_from_source(&source_name(bridge), batch).await {
+        // Another node may have retried the same reports meanwhile.
+        Ok(_) | Err(CommandError::Refused(Refused::SourceMoved { .. })) => {}
+        Err(error) => return Err(error.into()),
+    }
     info.next = next.get();
     info.retried = messages.len() as u64;
     info.skipped = (n_reports - messages.len()) as u64;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures_util::future::join;
 use tidings_actors::error::CommandError;
 use tidings_actors::service::{ServiceSpec, TaskSpec};
 use tidings_cloudevents::Binding;
@@ -28,9 +29,13 @@ pub(super) fn copy_task<F: Future<Output = ()> + Send + 'static>(
         let bridge = Arc::clone(&bridge);
         let copying = copy(Arc::clone(&bridge), node.clone());
         async move {
+            let retries = join(
+                retrying::serve(&bridge, &node, binding),
+                retrying::warn_of_earlier_reports(&bridge, &node),
+            );
             tokio::select! {
                 biased;
-                never = retrying::serve(&bridge, &node, binding) => match never {},
+                (never, ()) = retries => match never {},
                 () = copying => {}
             }
         }
@@ -48,7 +53,8 @@ pub(super) async fn prepare_retry(
     after_report: impl FnOnce(),
 ) {
     match ended {
-        Ok(()) => return,
+        // The reader has ended its connection on purpose.
+        Ok(()) | Err(Failure::Broker(BrokerError::NotSent)) => return,
         // The last batch of the previous leader can arrive after this node has read the source offsets. At an ingress topic,
         // partitions have moved, and those that stay must not wait.
         Err(Failure::Topic(CommandError::Refused(Refused::SourceMoved { .. }))) => {
