@@ -3,6 +3,7 @@
 //! Another program's part is played by the Python client pika. Unlike the client of the bridges, it
 //! can send texts that are not UTF-8.
 
+use std::cmp::Ordering;
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::thread::sleep;
@@ -97,6 +98,61 @@ fn pauses_and_restarts_do_not_use_up_the_delivery_limit() {
     becomes(PATIENCE, 0, || queue_length(&broker, "in"));
     assert!(retry(&node, "in")[1].as_u64() > Some(0));
     becomes(PATIENCE, 30, || node.events("orders").len());
+}
+
+/// Each pause returns the messages that the broker has sent ahead, before most of them are stored.
+#[test]
+#[ignore = "broker"]
+fn quick_pauses_keep_every_message_and_their_order() {
+    let broker = Broker::own(Kind::RabbitMq, "");
+    with_channel(
+        &broker,
+        &[
+            "quorum = {'x-queue-type': 'quorum', 'x-delivery-limit': 6}",
+            "channel.queue_declare('in', durable=True, arguments=quorum)",
+            "for number in range(20_000): channel.basic_publish('', 'in', b'%d' % number)",
+            "channel.close()",
+        ],
+    );
+    becomes(PATIENCE, 20_000, || queue_length(&broker, "in"));
+    let node = Node::serving(&bridge("in", &broker.url, "read", "in", "orders"));
+    for round in 0..40 {
+        node.run("bridge pause in");
+        sleep(millis(200));
+        node.run("bridge resume in");
+        sleep(millis(round));
+    }
+    eventually(PATIENCE, || {
+        let events = node.events("orders");
+        let mut numbers = events.iter().map(|event| event["data"].as_u64().unwrap());
+        // A message may be repeated, but none may come before an earlier one.
+        let in_order = numbers.try_fold(0, |next, number| match number.cmp(&next) {
+            Ordering::Less => Ok(next),
+            Ordering::Equal => Ok(next + 1),
+            Ordering::Greater => Err(format!("{number} came before {next}")),
+        });
+        if in_order? == 20_000 { Ok(()) } else { Err("some are missing".to_owned()) }
+    });
+}
+
+/// The node that has failed to send the event is rarely the one that sends it.
+#[test]
+#[ignore = "broker"]
+fn no_node_keeps_failing_after_an_outage() {
+    let mut broker = Broker::own(Kind::RabbitMq, "");
+    let settings = bridge("out", &broker.url, "write", "out", "orders") + "create = true\n";
+    let cluster = Cluster::new(&[]);
+    cluster.up("-n 3").env("TIDINGS_CONFIG", cluster.folder.write("bridges.toml", settings)).text();
+    let shown = || {
+        let bridge = cluster.run("bridge show out");
+        json!([bridge["state"], bridge["lag"]])
+    };
+    broker.crash();
+    cluster.publish_all("orders", [json!({ "type": "a.v1", "key": "k", "data": 1 })]).unwrap();
+    becomes(PATIENCE, json!(["failing", 1]), shown);
+    sleep(secs(5));
+    broker.start();
+    becomes(PATIENCE, json!(["running", 0]), shown);
 }
 
 /// RabbitMQ closes the channel for a message that it will never take.

@@ -15,6 +15,7 @@ use tidings_config::config::CellConfig;
 use tidings_types::cell::Cell;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
+use tokio::sync::RwLock;
 use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -71,6 +72,8 @@ pub(crate) struct Bridge {
     pub(crate) n_skipped: Arc<AtomicU64>,
     /// The link to the broker, which all its writers share.
     pub(crate) outgoing: Arc<Flow>,
+    /// Each worker of an outbound bridge holds it for reading while it has events.
+    pub(crate) sending: RwLock<()>,
     /// The status that operators see.
     pub(crate) status: Arc<BridgeStatus>,
 }
@@ -109,6 +112,7 @@ impl Bridge {
             #[cfg(feature = "rabbitmq")]
             n_skipped: Arc::default(),
             outgoing: Arc::default(),
+            sending: RwLock::default(),
             status,
         }
     }
@@ -244,6 +248,8 @@ pub(crate) trait Reader: Sized + Send + 'static {
     const HAS_POSITIONS: bool = true;
     /// Whether the time of a message is the time at which the broker has stored it.
     const HAS_ORDERED_TIMES: bool = false;
+    /// Whether it sets [`Message::returns`].
+    const COUNTS_RETURNS: bool = false;
     /// How long no other reader gets the messages of this reader, if this reader neither reads nor
     /// acknowledges.
     const HOLD_TIME: Duration;

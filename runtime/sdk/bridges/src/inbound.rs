@@ -36,10 +36,12 @@ mod task;
 pub(crate) mod ingress;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tidings_actors::service::ServiceSpec;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::sources::ErasedKeys;
+use tokio::time::{Instant, timeout_at};
 use tracing::info;
 
 use crate::backoff::{Backoff, wall_ms};
@@ -50,8 +52,12 @@ use crate::inbound::decoder::Decoder;
 use crate::inbound::failure::Failure;
 use crate::inbound::publishing::Publishing;
 use crate::inbound::task::{copy_task, prepare_retry};
+use crate::message::{Message, Returns};
 use crate::record_ids::RecordIds;
 use crate::turns::take_turn;
+
+/// After this long without a message, a reader that pauses assumes that none is on its way.
+const NEXT_MESSAGE_WITHIN: Duration = Duration::from_secs(2);
 
 /// The task that copies messages.
 pub(crate) fn spec<R: Reader>(bridge: Arc<Bridge>) -> ServiceSpec {
@@ -134,26 +140,61 @@ async fn copy<R: Reader>(
     }
     info!(bridge = bridge.name, from = bridge.config.read, "bridge connected");
     bridge.status.connected(wall_ms());
+    let mut last_read = Instant::now();
     loop {
         let read = tokio::select! {
             biased;
-            () = bridge.status.wait_until(true) => return Ok(()),
+            () = bridge.status.wait_until(true) => break,
             read = reader.read() => read?,
         };
-        let (messages, receipts): (Vec<_>, Vec<_>) = read.into_iter().unzip();
-        match &mut appender {
-            Some(appender) => {
-                appender.append(&messages, &mut decoder, reader.extents().await?).await?
+        let has_messages = !read.is_empty();
+        if let Some(appender) = &mut appender {
+            let (messages, receipts): (Vec<_>, Vec<_>) = read.into_iter().unzip();
+            appender.append(&messages, &mut decoder, reader.extents().await?).await?;
+            if has_messages {
+                reader.acknowledge(receipts).await?;
             }
-            None => tokio::select! {
-                biased;
-                published = publishing.copy(&mut decoder, &messages) => published?,
-                error = reader.lost() => return Err(error.into()),
-            },
+        } else {
+            publish(&mut reader, &mut publishing, &mut decoder, read).await?;
         }
-        if !messages.is_empty() {
-            reader.acknowledge(receipts).await?;
+        if has_messages {
+            last_read = Instant::now();
             *backoff = Backoff::new();
         }
     }
+    // A pause returns the messages that the broker has sent ahead. Those that have returned most often come first.
+    while R::COUNTS_RETURNS
+        && let Ok(read) = timeout_at(last_read + NEXT_MESSAGE_WITHIN, reader.read()).await
+    {
+        let mut read = read?;
+        let n_read = read.len();
+        read.truncate(read.iter().take_while(|(it, _)| it.returns > Returns::Few).count());
+        let is_last = read.len() < n_read;
+        publish(&mut reader, &mut publishing, &mut decoder, read).await?;
+        if is_last {
+            break;
+        }
+        last_read = Instant::now();
+    }
+    Ok(())
+}
+
+/// Publishes and acknowledges messages, in runs with equal [`Returns`].
+async fn publish<R: Reader>(
+    reader: &mut R,
+    publishing: &mut Publishing<'_>,
+    decoder: &mut Decoder<'_>,
+    mut read: Vec<(Message, R::Receipt)>,
+) -> Result<(), Failure> {
+    while let Some(returns) = read.first().map(|(first, _)| first.returns) {
+        let n_messages = read.iter().take_while(|(it, _)| it.returns == returns).count();
+        let (messages, receipts): (Vec<_>, Vec<_>) = read.drain(..n_messages).unzip();
+        tokio::select! {
+            biased;
+            published = publishing.copy(decoder, &messages) => published?,
+            error = reader.lost() => return Err(error.into()),
+        }
+        reader.acknowledge(receipts).await?;
+    }
+    Ok(())
 }

@@ -27,6 +27,18 @@ fn is_reserved(name: &str) -> bool {
     [TOPIC, CHECKSUM, headers::RECORD].iter().any(|reserved| reserved.eq_ignore_ascii_case(name))
 }
 
+/// How often a message has gone back to a broker that drops it after too many returns.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(not(feature = "rabbitmq"), allow(dead_code, reason = "only RabbitMQ counts returns"))]
+pub(crate) enum Returns {
+    #[default]
+    Few,
+    /// A pause must not return it again.
+    Several,
+    /// It must not wait either, because a report is safer than the queue.
+    NearLimit,
+}
+
 /// A message as a broker stores it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Message {
@@ -57,8 +69,7 @@ pub(crate) struct Message {
     pub(crate) payload: Bytes,
     /// Whether the broker has delivered the message before, so that it may have been copied before.
     pub(crate) is_repeated: bool,
-    /// Whether the broker has got it back so often that it may drop it soon.
-    pub(crate) is_nearly_dropped: bool,
+    pub(crate) returns: Returns,
     /// Its place in a batch whose parts all have the same headers.
     pub(crate) part_number: Option<usize>,
     /// Why a received message cannot become an event, or why a message cannot be sent.

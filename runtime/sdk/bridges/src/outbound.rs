@@ -9,12 +9,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_actors::service::{Handler, HandlerPolicy, OnMaxAttempts, ServiceSpec, WorkerEvents};
+use tidings_actors::service::{
+    Handler, HandlerPolicy, OnMaxAttempts, ServiceSpec, TaskSpec, WorkerEvents,
+};
+use tidings_api::BridgeState;
 use tidings_core::declaration::Declaration;
 use tidings_core::retry::RetryPolicy;
-use tidings_core::supervision::Strategy;
+use tidings_core::supervision::{Restart, Strategy};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_node::service::node_handler;
+use tidings_node::service::{node_handler, node_task};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::filter::{ANY_TYPE, EventFilter, EventFilters};
 use tidings_types::layout::acks::FailureClass;
@@ -22,7 +25,7 @@ use tidings_types::layout::command::GroupStart;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tokio::sync::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use crate::backoff::{Backoff, wall_ms};
@@ -40,6 +43,9 @@ const SEARCH_WITHIN: Duration = Duration::from_secs(8);
 /// The number of refused batches in a row after which only the first event of a further batch fails.
 const REFUSED_BATCHES_MAX: u32 = 4;
 
+/// A failure ends after two checks without events, and without a further failure.
+const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The group that copies events.
 pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
     let policy = HandlerPolicy {
@@ -55,6 +61,8 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
     let topics = vec![bridge.topic()];
     let status = Arc::clone(&bridge.status);
     let own_events = EventFilters::from(vec![EventFilter::new((&bridge.topic()).into(), ANY_TYPE)]);
+    let watched = Arc::clone(&bridge);
+    let run = node_task(move |_| forget_old_failures(Arc::clone(&watched)));
     let shared = Connection::new();
     let connection = move || if W::IS_SHARED { Arc::clone(&shared) } else { Connection::new() };
     ServiceSpec {
@@ -63,7 +71,7 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         start: GroupStart::Earliest,
         is_broadcast: false,
         workers: W::WORKERS,
-        tasks: Vec::new(),
+        tasks: vec![TaskSpec { name: "status", restart: Restart::Permanent, run }],
         actors: Vec::new(),
         strategy: Strategy::OneForOne,
         escalate_after: None,
@@ -79,6 +87,21 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         schemas: Vec::new(),
         pausing_topics: Vec::new(),
         source: None,
+    }
+}
+
+/// Ends a failure once this node has no events left, because another node has sent them. No success would end it then.
+async fn forget_old_failures(bridge: Arc<Bridge>) {
+    let mut earlier_failure = None;
+    loop {
+        sleep(FAILURE_CHECK_INTERVAL).await;
+        let info = bridge.status.info(wall_ms());
+        let is_idle = bridge.sending.try_write().is_ok();
+        let failure = info.last_error_at.filter(|_| is_idle && info.state == BridgeState::Failing);
+        if failure.is_some() && failure == earlier_failure {
+            bridge.status.stand_by(wall_ms());
+        }
+        earlier_failure = failure;
     }
 }
 
@@ -144,6 +167,8 @@ impl<W: Writer> Handler for Sender<W> {
         events: &'a mut WorkerEvents,
     ) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         Box::pin(async move {
+            let bridge = Arc::clone(&self.bridge);
+            let _sending = bridge.sending.read().await;
             loop {
                 let mut batch = Vec::new();
                 // For each event, its result if it is not sent.

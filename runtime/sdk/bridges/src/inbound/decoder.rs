@@ -24,7 +24,7 @@ use crate::key_format::{self, key_bytes};
 use crate::mapping::Mapping;
 use crate::mapping::content::{Body, Content, advice_to_decode, is_tombstone};
 use crate::marks::header_bytes;
-use crate::message::{IdSource, Message, Received};
+use crate::message::{IdSource, Message, Received, Returns};
 
 /// The most JSON that one record may become. A change has two rows, each of which may fill an event.
 const JSON_BYTES_MAX: usize = 3 * EVENT_BYTES_MAX;
@@ -89,7 +89,8 @@ impl<'a> Decoder<'a> {
         let mut backoff = Backoff::new();
         loop {
             let failure = Failure::Registry(unavailable.to_string());
-            if began.elapsed() >= self.hold_time || status.is_paused() {
+            let may_wait = message.returns < Returns::NearLimit && !status.is_paused();
+            if !may_wait || began.elapsed() >= self.hold_time {
                 return Err(failure);
             }
             interrupted(self.bridge, &failure, &mut backoff).await;

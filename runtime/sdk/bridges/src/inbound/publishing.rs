@@ -25,11 +25,11 @@ use crate::inbound::events::check_schemas;
 use crate::inbound::failure::{Failure, interrupted};
 use crate::inbound::originals::Rejection;
 use crate::inbound::reports::{self, log_rejection};
-use crate::message::{Message, Received};
+use crate::message::{Message, Received, Returns};
 use crate::record_ids::RecordIds;
 
-/// How long a message may wait if the broker is about to drop it. It is short, because a node that is restarted sooner
-/// returns the message once more.
+/// How long the only attempt may take to store messages that the broker is about to drop. It is short, because a node
+/// that is restarted sooner returns them once more.
 const LAST_CHANCE: Duration = Duration::from_secs(1);
 
 /// Publishes the messages of one connection to the broker, or of one retry.
@@ -59,7 +59,7 @@ pub(super) struct Outcome {
 }
 
 impl Publishing<'_> {
-    /// Publishes the messages that a reader has brought, and shows that in the status.
+    /// Publishes messages with equal [`Returns`], and shows that in the status.
     pub(super) async fn copy(
         &mut self,
         decoder: &mut Decoder<'_>,
@@ -67,7 +67,9 @@ impl Publishing<'_> {
     ) -> Result<(), Failure> {
         let outcome = match messages {
             [] => return Ok(()),
-            [only] if only.is_nearly_dropped => Box::pin(self.rescue(decoder, only)).await?,
+            [first, ..] if first.returns == Returns::NearLimit => {
+                Box::pin(self.rescue(decoder, messages)).await?
+            }
             _ => self.publish(decoder, messages).await?,
         };
         let status = &self.bridge.status;
@@ -103,25 +105,23 @@ impl Publishing<'_> {
         Ok(outcome)
     }
 
-    /// Rejects a message that cannot be published at once, because its report is safer than the queue.
+    /// Publishes the messages at once, or else rejects them.
     async fn rescue(
         &mut self,
         decoder: &mut Decoder<'_>,
-        message: &Message,
+        messages: &[Message],
     ) -> Result<Outcome, Failure> {
-        let publishing = self.publish(decoder, std::slice::from_ref(message));
-        let cause = match timeout(LAST_CHANCE, publishing).await {
+        let cause = match timeout(LAST_CHANCE, self.publish(decoder, messages)).await {
             Ok(Ok(outcome)) => return Ok(outcome),
-            Ok(Err(failure)) => Some(failure.to_string()),
-            Err(_) => self.bridge.status.info(wall_ms()).last_error,
+            Ok(Err(failure)) => failure.to_string(),
+            Err(_) => "that takes too long".to_owned(),
         };
         let reason = format!(
-            "the broker has delivered the message so often that it may drop it, and it still cannot be stored: {}",
-            cause.as_deref().unwrap_or("that takes too long")
+            "the broker has delivered the message so often that it may drop it, and it still cannot be stored: {cause}"
         );
         let mut outcome = Outcome::default();
-        self.publish_decoded(vec![(decoder.refused(message, reason), message)], &mut outcome)
-            .await?;
+        let rejected = messages.iter().map(|it| (decoder.refused(it, reason.clone()), it));
+        self.publish_decoded(rejected.collect(), &mut outcome).await?;
         Ok(outcome)
     }
 
@@ -147,7 +147,7 @@ impl Publishing<'_> {
         let mut backoff = Backoff::new();
         // A new connection would not help, and some brokers count how often they deliver a message.
         while let Err(failure) = batch.store(bridge, &node.publisher(), topic, outcome).await {
-            if began.elapsed() >= self.hold_time {
+            if !batch.may_wait() || began.elapsed() >= self.hold_time {
                 return Err(failure);
             }
             interrupted(bridge, &failure, &mut backoff).await;
@@ -174,6 +174,11 @@ struct Batch<'a> {
 }
 
 impl Batch<'_> {
+    fn may_wait(&self) -> bool {
+        let next = self.events.get(self.n_stored);
+        next.is_none_or(|(_, message)| message.returns < Returns::NearLimit)
+    }
+
     /// Stores what is not stored yet, in order and in as few requests as possible.
     async fn store(
         &mut self,

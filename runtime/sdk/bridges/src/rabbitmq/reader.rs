@@ -1,11 +1,11 @@
 //! Reads a queue of RabbitMQ.
 //!
-//! When a connection ends, all its unacknowledged messages return to the queue, which drops those that return too often.
-//! So a reader takes one message at a time until it meets one that has hardly returned. Messages then stop returning
-//! together, and one that keeps returning alone is [rejected](Message::is_nearly_dropped) before the queue drops it.
+//! When a connection ends, a quorum queue puts its unacknowledged messages behind those that have returned earlier. So
+//! order survives only if each reader takes all the returned messages at once, and all have the same prefetch limit.
+//! The queue drops a message that returns too often, so the reader tells the bridge of each message's [`Returns`].
 
 use std::hash::{BuildHasher, RandomState};
-use std::mem::{self, ManuallyDrop};
+use std::mem::ManuallyDrop;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt;
 use futures_util::stream::ReadyChunks;
 use lapin::message::Delivery;
-use lapin::options::{BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicQosOptions};
-use lapin::types::{AMQPValue, FieldTable, ShortString};
+use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions};
+use lapin::types::{FieldTable, ShortString};
 use lapin::{Channel, Connection, Consumer, Error};
 use tidings_actors::status::bridge::BridgeStatus;
 use tidings_cloudevents::Binding;
@@ -23,38 +23,25 @@ use tokio::time::{sleep, timeout};
 
 use super::gate::Gate;
 use super::properties::{text_header, to_message};
-use super::topology::{find_queue, prepare_source};
+use super::topology::{find_queue, has_own_queue, prepare_source};
 use super::{close, connect, error, within};
 use crate::backoff::wall_ms;
 use crate::broker::{Bridge, BrokerError, Reader, Resume};
-use crate::message::Message;
+use crate::message::{Message, Returns};
 
 /// The most messages that are read and not yet acknowledged. After a crash, at most this many are read twice.
 const UNACKED_MAX: u16 = 2_000;
-const STREAM_OFFSET: &str = "x-stream-offset";
 const BATCH_MESSAGES: usize = 1_000;
 /// How often the length of the queue is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 /// The bytes that are read from the socket while a batch is stored.
 const READ_AHEAD_BYTES: usize = 4 << 20;
-/// After this many returns, a message is read alone.
-const N_RETURNS_ALONE: u64 = 2;
+/// This many count as [`Returns::Several`]. One pause can return a message once for each node.
+const N_RETURNS_SEVERAL: u64 = 3;
 /// After this many returns, the bridge warns of the queue's delivery limit.
 const N_RETURNS_NOTED: u64 = 5;
-/// After this many returns, a message counts as nearly dropped. It is half of the default delivery limit.
+/// This many count as [`Returns::NearLimit`]. It is half of the default delivery limit.
 const N_RETURNS_MAX: u64 = 10;
-
-/// How many messages the broker sends before the first is acknowledged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Pace {
-    OneAtATime,
-    /// One at a time, until the message that was read last is stored.
-    LastAlone {
-        /// Its place, if the queue is a stream.
-        stream_offset: Option<i64>,
-    },
-    ReadingAhead,
-}
 
 pub(crate) struct RabbitReader {
     /// The connection and its deliveries; `None` only while the reader is dropped.
@@ -69,17 +56,19 @@ pub(crate) struct RabbitReader {
     /// When the reader asked how long the queue is. `None` until this reader, and no other, gets
     /// messages.
     measured: Option<Instant>,
-    /// The name of the consumer that reads ahead.
-    consumer: String,
-    pace: Pace,
-    /// See [`Bridge::needs_small_batches`].
-    needs_small_batches: Arc<AtomicBool>,
+    /// [`Bridge::needs_small_batches`], if this reader gets one message at a time.
+    small_batches: Option<Arc<AtomicBool>>,
+    /// Whether the last message had never been delivered before.
+    has_read_new: bool,
+    /// Whether a bridge has created the queue, and so without a delivery limit.
+    is_own_queue: bool,
     status: Arc<BridgeStatus>,
 }
 
 impl Reader for RabbitReader {
     const BINDING: Binding = Binding::RABBITMQ;
     const HAS_POSITIONS: bool = false;
+    const COUNTS_RETURNS: bool = true;
     /// Less than the 30 minutes for which the broker waits.
     const HOLD_TIME: Duration = Duration::from_secs(20 * 60);
     type Receipt = u64;
@@ -87,18 +76,23 @@ impl Reader for RabbitReader {
     async fn connect(bridge: &Bridge, _: Option<Resume<'_>>, _: bool) -> Result<Self, BrokerError> {
         let (control_connection, control) = connect(bridge, &Arc::default()).await?;
         within(prepare_source(&control_connection, &bridge.config)).await?;
+        let queue = ShortString::truncated(bridge.config.read.as_str());
+        let is_own_queue =
+            bridge.config.create && within(has_own_queue(&control_connection, &queue)).await?;
         let gate = Arc::<Gate>::default();
         let (connection, channel) = connect(bridge, &gate).await?;
         gate.allow(READ_AHEAD_BYTES);
-        let queue = ShortString::truncated(bridge.config.read.as_str());
-        let consumer = within(consume(
-            &channel,
-            &queue,
-            first_name(&bridge.consumer()),
-            1,
-            FieldTable::default(),
-        ))
-        .await;
+        let comes_alone = bridge.needs_small_batches.load(Ordering::Relaxed);
+        let consume = async {
+            // A message that cannot be read then returns alone. A queue drops a message that
+            // returns too often.
+            let n_unacked = if comes_alone { 1 } else { UNACKED_MAX };
+            channel.basic_qos(n_unacked, BasicQosOptions::default()).await?;
+            let name = ShortString::truncated(bridge.consumer());
+            let options = BasicConsumeOptions::default();
+            channel.basic_consume(queue.clone(), name, options, FieldTable::default()).await
+        };
+        let consumer = within(consume).await;
         if consumer.is_err() {
             // A request without an answer keeps a dropped connection open. If it succeeded later,
             // that consumer would be the active consumer, and its messages would never be read.
@@ -117,9 +111,9 @@ impl Reader for RabbitReader {
             position,
             queue,
             measured: None,
-            consumer: bridge.consumer(),
-            pace: Pace::OneAtATime,
-            needs_small_batches: Arc::clone(&bridge.needs_small_batches),
+            small_batches: comes_alone.then(|| Arc::clone(&bridge.needs_small_batches)),
+            has_read_new: false,
+            is_own_queue,
             status,
         })
     }
@@ -130,6 +124,11 @@ impl Reader for RabbitReader {
 
     async fn read(&mut self) -> Result<Vec<(Message, u64)>, BrokerError> {
         let ended = || BrokerError::Unreachable("the broker ended the subscription".to_owned());
+        // All messages that were returned with an unreadable one are stored. Only a new consumer gets another limit.
+        if let Some(small_batches) = self.small_batches.as_ref().filter(|_| self.has_read_new) {
+            small_batches.store(false, Ordering::Relaxed);
+            return Err(BrokerError::NotSent);
+        }
         let deliveries = loop {
             if self.measured.is_some_and(|at| at.elapsed() >= MEASURE_INTERVAL) {
                 self.measure().await?;
@@ -158,18 +157,14 @@ impl Reader for RabbitReader {
         for delivery in deliveries {
             let delivery = delivery.map_err(|it| error(&it))?;
             let tag = delivery.delivery_tag;
-            let n_returns = n_returns(&delivery);
-            // Any message that has returned may be the one that cannot be read.
-            let may_be_unreadable =
-                delivery.redelivered && self.needs_small_batches.load(Ordering::Relaxed);
-            if self.pace == Pace::OneAtATime && n_returns < N_RETURNS_ALONE && !may_be_unreadable {
-                let offset = text_header(&delivery.properties, STREAM_OFFSET);
-                self.pace =
-                    Pace::LastAlone { stream_offset: offset.and_then(|text| text.parse().ok()) };
-            }
-            let mut message = to_message(delivery, format!("{}-{tag}", self.position));
-            message.is_nearly_dropped = n_returns >= N_RETURNS_MAX;
-            read.push((message, tag));
+            self.has_read_new = !delivery.redelivered;
+            let returns = match n_returns(&delivery) {
+                N_RETURNS_MAX.. if !self.is_own_queue => Returns::NearLimit,
+                N_RETURNS_SEVERAL.. => Returns::Several,
+                _ => Returns::Few,
+            };
+            let message = to_message(delivery, format!("{}-{tag}", self.position));
+            read.push((Message { returns, ..message }, tag));
         }
         Ok(read)
     }
@@ -186,42 +181,16 @@ impl Reader for RabbitReader {
 
     async fn acknowledge(&mut self, stored: Vec<u64>) -> Result<(), BrokerError> {
         let Some(last) = stored.last() else { return Ok(()) };
-        if let Pace::LastAlone { stream_offset } = self.pace {
-            self.read_ahead(stream_offset).await?;
-        }
         within(self.channel.basic_ack(*last, BasicAckOptions { multiple: true })).await
     }
 }
 
 impl RabbitReader {
-    /// Replaces the first consumer, because only a new one gets another limit. Its only message is stored and not yet
-    /// acknowledged, so no other is on its way, and another node may take over.
-    async fn read_ahead(&mut self, stream_offset: Option<i64>) -> Result<(), BrokerError> {
-        let mut arguments = FieldTable::default();
-        if let Some(offset) = stream_offset {
-            arguments
-                .insert(STREAM_OFFSET.into(), AMQPValue::LongLongInt(offset.saturating_add(1)));
-        }
-        let name = ShortString::truncated(self.consumer.as_str());
-        // A queue can be set to delete itself when it has no consumer.
-        let consumer =
-            within(consume(&self.channel, &self.queue, name, UNACKED_MAX, arguments)).await?;
-        let (_, messages) = self.subscription.as_mut().expect("it is not dropped yet");
-        let _first = mem::replace(messages, consumer.ready_chunks(BATCH_MESSAGES));
-        // The answer could wait behind deliveries.
-        let options = BasicCancelOptions { nowait: true };
-        within(self.channel.basic_cancel(first_name(&self.consumer), options)).await?;
-        self.pace = Pace::ReadingAhead;
-        self.needs_small_batches.store(false, Ordering::Relaxed);
-        Ok(())
-    }
-
     /// Warns if the broker may drop messages before they are stored.
     fn warn_of_loss(&self, first: Option<&Result<Delivery, Error>>) {
         let Some(Ok(first)) = first else { return };
         let queue = self.queue.as_str();
-        let header = |name| text_header(&first.properties, name);
-        let stream = header(STREAM_OFFSET).map(|_| {
+        let stream = text_header(&first.properties, "x-stream-offset").map(|_| {
             format!(
                 "{queue} is a stream. The bridge misses the messages that arrive while it is not \
                  connected; read a queue instead."
@@ -229,7 +198,7 @@ impl RabbitReader {
         });
         self.status.set_warning("stream", stream);
         let n_returns = n_returns(first);
-        let returns = (n_returns >= N_RETURNS_NOTED).then(|| {
+        let returns = (n_returns >= N_RETURNS_NOTED && !self.is_own_queue).then(|| {
             format!(
                 "A message was returned to the queue {queue} {n_returns} times. After {N_RETURNS_MAX} \
                  returns, the bridge rejects a message that it cannot store. A queue with a delivery-limit below 20 \
@@ -246,22 +215,6 @@ impl RabbitReader {
         self.status.set_lag(Some(within(found).await?.message_count().into()));
         Ok(())
     }
-}
-
-fn first_name(consumer: &str) -> ShortString {
-    ShortString::truncated(format!("{consumer}-first"))
-}
-
-async fn consume(
-    channel: &Channel,
-    queue: &ShortString,
-    name: ShortString,
-    n_unacked: u16,
-    arguments: FieldTable,
-) -> Result<Consumer, Error> {
-    channel.basic_qos(n_unacked, BasicQosOptions::default()).await?;
-    let options = BasicConsumeOptions::default();
-    channel.basic_consume(queue.clone(), name, options, arguments).await
 }
 
 /// Only a quorum queue counts them. A message can also have the count of a queue from which it was moved.

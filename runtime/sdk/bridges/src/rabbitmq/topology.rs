@@ -94,7 +94,10 @@ async fn create_queue(connection: &Connection, name: &ShortString) -> Result<(),
 }
 
 /// Whether there is a queue with this name and the arguments that only a bridge chooses.
-async fn has_own_queue(connection: &Connection, name: &ShortString) -> Result<bool, Error> {
+pub(super) async fn has_own_queue(
+    connection: &Connection,
+    name: &ShortString,
+) -> Result<bool, Error> {
     if !has_queue(connection, name).await? {
         return Ok(false);
     }
