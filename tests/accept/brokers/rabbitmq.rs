@@ -81,10 +81,13 @@ fn pauses_and_restarts_do_not_use_up_the_delivery_limit() {
     let plain = bridge("in", &broker.url, "read", "in", "orders");
     let blocked = format!("{plain}registry.url = 'http://127.0.0.1:{}'\n", free_port());
     let mut node = Node::new();
-    let has_message = |node: &Node| node.bridge_becomes("in", json!({ "state": "failing" }));
+    let wait_for_messages = |node: &Node| {
+        let has_rejected = || node.try_run("topic show bridge.in.refused").is_ok();
+        wait_until(PATIENCE, || node.run("bridge show in")["state"] == "failing" || has_rejected());
+    };
     for _ in 0..12 {
         node.serve(&blocked);
-        has_message(&node);
+        wait_for_messages(&node);
         node.run("bridge pause in");
         wait_until(PATIENCE, || {
             let print = "print(channel.queue_declare('in', passive=True).method.consumer_count)";
@@ -92,11 +95,11 @@ fn pauses_and_restarts_do_not_use_up_the_delivery_limit() {
         });
         node.run("bridge resume in");
         sleep(secs(2));
-        has_message(&node);
+        wait_for_messages(&node);
     }
     node.serve(&plain);
     becomes(PATIENCE, 0, || queue_length(&broker, "in"));
-    assert!(retry(&node, "in")[1].as_u64() > Some(0));
+    assert_eq!(retry(&node, "in"), json!([30, 30, 0]));
     becomes(PATIENCE, 30, || node.events("orders").len());
 }
 
@@ -111,7 +114,10 @@ fn quick_pauses_keep_every_message_and_their_order() {
             "quorum = {'x-queue-type': 'quorum', 'x-delivery-limit': 6}",
             "channel.queue_declare('in', durable=True, arguments=quorum)",
             "for number in range(20_000): channel.basic_publish('', 'in', b'%d' % number)",
-            "channel.close()",
+            // The broker drops what it has not stored when the connection ends.
+            "for _ in range(600):",
+            "    if channel.queue_declare('in', passive=True).method.message_count == 20_000: break",
+            "    channel.connection.sleep(0.1)",
         ],
     );
     becomes(PATIENCE, 20_000, || queue_length(&broker, "in"));
