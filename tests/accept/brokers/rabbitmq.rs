@@ -245,8 +245,7 @@ fn bridges_route_by_type_write_to_queues_and_bind_their_own() {
     let order = |kind| json!({ "type": kind, "key": "k", "data": { "customer": "ada" } });
     node.publish_all("orders", ["order.viewed.v1", "order.placed.v1"].map(order)).unwrap();
 
-    let shop = node.bridge_becomes("shop", json!({ "copied": 1, "lag": 0, "last_error": null }));
-    assert_contains(&shop["note"].to_string(), "no queue is bound to them: 1");
+    node.bridge_becomes("shop", json!({ "copied": 1, "skipped": 1, "lag": 0, "last_error": null }));
     node.bridge_becomes("placed", json!({ "copied": 1 }));
     let [placed] = node.events("placed").try_into().unwrap();
     assert_eq!([&placed["type"], &placed["key"]], ["order.placed.v1", "ada"]);

@@ -46,6 +46,8 @@ pub struct BridgeInfo {
     pub refused: u64,
     /// For `in`: how many of those messages a retry has since dealt with. It rises when no report is left to retry.
     pub retried: u64,
+    /// For `out`: events that no RabbitMQ queue was bound to, with `skip_unroutable`.
+    pub skipped: u64,
     /// Why copying was last interrupted, or why the other system last rejected an event.
     pub last_error: Option<String>,
     /// When that error occurred, RFC 3339.

@@ -128,6 +128,7 @@ fn add(one: BridgeInfo, other: BridgeInfo) -> BridgeInfo {
         repeated: both(newer.repeated, older.repeated, u64::saturating_add),
         refused: newer.refused + older.refused,
         retried: newer.retried + older.retried,
+        skipped: newer.skipped + older.skipped,
         ..newer
     }
 }
@@ -169,6 +170,7 @@ mod tests {
             node: Some(node.to_owned()),
             state,
             copied,
+            skipped: 1,
             last_copied_at: Some(at.to_owned()),
             ..BridgeInfo::default()
         }
@@ -187,7 +189,7 @@ mod tests {
         };
         let merged = merge_bridges(nodes().into_iter(), &[]);
         let [found] = merged.as_slice() else { panic!("{merged:?}") };
-        assert_eq!((found.node.as_deref(), found.copied), (Some("n2"), 15));
+        assert_eq!((found.node.as_deref(), found.copied, found.skipped), (Some("n2"), 15, 3));
         assert_eq!(found.state, BridgeState::Running);
 
         let name = "bridge.orders".to_owned();

@@ -67,9 +67,6 @@ pub(crate) struct Bridge {
     pub(crate) last_read: Arc<AtomicU64>,
     #[cfg(feature = "rabbitmq")]
     pub(crate) full_queues: Arc<parking_lot::Mutex<crate::full_queues::FullQueues>>,
-    /// The events that no queue was bound to.
-    #[cfg(feature = "rabbitmq")]
-    pub(crate) n_skipped: Arc<AtomicU64>,
     /// The link to the broker, which all its writers share.
     pub(crate) outgoing: Arc<Flow>,
     /// Each worker of an outbound bridge holds it for reading while it has events.
@@ -109,8 +106,6 @@ impl Bridge {
             last_read,
             #[cfg(feature = "rabbitmq")]
             full_queues: Arc::default(),
-            #[cfg(feature = "rabbitmq")]
-            n_skipped: Arc::default(),
             outgoing: Arc::default(),
             sending: RwLock::default(),
             status,

@@ -246,8 +246,9 @@ impl<W: Writer> Sender<W> {
         let position = at.position.clone();
         let offset = Some(last.offset.get());
         let status = &self.bridge.status;
-        let n_copied = stored.clone().filter(|(_, stored)| !stored.is_skipped).count();
-        status.copied(n_copied as u64, position, offset, wall_ms());
+        let n_skipped = stored.clone().filter(|(_, stored)| stored.is_skipped).count() as u64;
+        status.skipped(n_skipped);
+        status.copied(stored.clone().count() as u64 - n_skipped, position, offset, wall_ms());
         let n_repeated = stored.filter(|(_, stored)| stored.is_repeated).count() as u64;
         if n_repeated > 0 {
             status.repeated(n_repeated);

@@ -206,6 +206,11 @@ impl BridgeStatus {
         *self.report.lock().info.repeated.get_or_insert(0) += n_events;
     }
 
+    /// Counts events that nobody at the broker has wanted.
+    pub fn skipped(&self, n_events: u64) {
+        self.report.lock().info.skipped += n_events;
+    }
+
     /// Counts a message that cannot become an event.
     pub fn refused(&self) {
         self.report.lock().info.refused += 1;

@@ -2,7 +2,6 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use lapin::message::Delivery;
@@ -45,7 +44,6 @@ pub(crate) struct RabbitWriter {
     /// When to look at the queue that gets all messages of the exchange, if a bridge has created one.
     check_queue_at: Option<Mutex<Instant>>,
     full_queues: Arc<Mutex<FullQueues>>,
-    n_skipped: Arc<AtomicU64>,
     status: Arc<BridgeStatus>,
 }
 
@@ -77,7 +75,6 @@ impl Writer for RabbitWriter {
             unroutable: if config.skip_unroutable { Unroutable::Skip } else { Unroutable::Retry },
             check_queue_at: has_own_queue.then(|| Mutex::new(Instant::now())),
             full_queues: Arc::clone(&bridge.full_queues),
-            n_skipped: Arc::clone(&bridge.n_skipped),
             status: Arc::clone(&bridge.status),
         })
     }
@@ -88,15 +85,7 @@ impl Writer for RabbitWriter {
         in_flight: InFlight,
     ) -> Vec<Result<Stored, BrokerError>> {
         self.warn_of_unread_queue().await;
-        let sent = send_by_key(messages, in_flight, |round| self.send_round(round)).await;
-        if let n_new @ 1.. = sent.iter().flatten().filter(|stored| stored.is_skipped).count() as u64
-        {
-            let n_skipped = self.n_skipped.fetch_add(n_new, Ordering::Relaxed) + n_new;
-            self.status.set_note(&format!(
-                "Events that this node has skipped, because no queue is bound to them: {n_skipped}."
-            ));
-        }
-        sent
+        send_by_key(messages, in_flight, |round| self.send_round(round)).await
     }
 }
 

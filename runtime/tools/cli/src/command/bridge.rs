@@ -200,6 +200,9 @@ fn show(bridge: &BridgeInfo) -> String {
             count_noun(n_repeated, "repeat")
         ));
     }
+    if bridge.skipped > 0 {
+        add(format!("{} skipped, because no queue was bound", count_noun(bridge.skipped, "event")));
+    }
     if let Some(error) = &bridge.last_error {
         let at = bridge.last_error_at.as_ref().map(|at| format!(" at {at}")).unwrap_or_default();
         add(format!("last error{at}: {error}"));
