@@ -40,6 +40,8 @@ pub(super) struct Pulls {
     renew_at: Instant,
     n_requests: u64,
     request: Option<Request>,
+    /// Whether nothing has arrived since a request was lost.
+    is_silent: bool,
     /// The requests that have ended because the server had nothing more to send.
     n_expired: u64,
     arrived: Vec<jetstream::Message>,
@@ -89,6 +91,7 @@ impl Pulls {
             renew_at: Instant::now(),
             n_requests: 0,
             request: None,
+            is_silent: false,
             n_expired: 0,
             arrived: Vec::new(),
         })
@@ -127,6 +130,11 @@ impl Pulls {
         let now = Instant::now();
         if let Some(lost) = self.request.take_if(|request| request.lost_at <= now) {
             self.allowance.end(lost.grant, End::Expired);
+            // This socket's server may be cut off from the consumer, while the other socket's server still reaches it.
+            if mem::replace(&mut self.is_silent, true) {
+                self.connection.note_no_responders().await;
+                return Err(unreachable("the consumer does not answer"));
+            }
         }
         if self.request.is_none() && self.turn.is_empty() {
             let mut turn = Box::pin(self.allowance.grant(self.bytes_max));
@@ -172,6 +180,7 @@ impl Pulls {
 
     async fn take(&mut self, message: Option<Message>) -> Result<(), BrokerError> {
         let message = message.ok_or_else(|| unreachable("the subscription has ended"))?;
+        self.is_silent = false;
         // A publisher can give its message any status, but only stored messages come with a reply subject.
         if message.reply.is_some() {
             return self.take_message(message);
