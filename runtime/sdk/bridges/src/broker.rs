@@ -71,6 +71,8 @@ pub(crate) struct Bridge {
     pub(crate) outgoing: Arc<Flow>,
     /// Each worker of an outbound bridge holds it for reading while it has events.
     pub(crate) sending: RwLock<()>,
+    /// The wall time at which such a worker last found the broker unreachable.
+    pub(crate) send_failed_ms: AtomicU64,
     /// The status that operators see.
     pub(crate) status: Arc<BridgeStatus>,
 }
@@ -108,6 +110,7 @@ impl Bridge {
             full_queues: Arc::default(),
             outgoing: Arc::default(),
             sending: RwLock::default(),
+            send_failed_ms: AtomicU64::new(0),
             status,
         }
     }

@@ -7,12 +7,13 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tidings_actors::service::{
     Handler, HandlerPolicy, OnMaxAttempts, ServiceSpec, TaskSpec, WorkerEvents,
 };
-use tidings_api::BridgeState;
+use tidings_api::{BridgeState, time_text};
 use tidings_core::declaration::Declaration;
 use tidings_core::retry::RetryPolicy;
 use tidings_core::supervision::{Restart, Strategy};
@@ -43,8 +44,9 @@ const SEARCH_WITHIN: Duration = Duration::from_secs(8);
 /// The number of refused batches in a row after which only the first event of a further batch fails.
 const REFUSED_BATCHES_MAX: u32 = 4;
 
-/// A failure ends after two checks without events, and without a further failure.
-const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a failure outlasts its events, and how often that is checked.
+const FAILURE_SHOWN_MS: u64 = 10_000;
+const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The group that copies events.
 pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
@@ -90,18 +92,20 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
     }
 }
 
-/// Ends a failure once this node has no events left, because another node has sent them. No success would end it then.
+/// Ends a worker's failure once this node has no events left, because another node has sent them. No success would end
+/// it then.
 async fn forget_old_failures(bridge: Arc<Bridge>) {
-    let mut earlier_failure = None;
     loop {
         sleep(FAILURE_CHECK_INTERVAL).await;
+        let failed_ms = bridge.send_failed_ms.load(Ordering::Relaxed);
         let info = bridge.status.info(wall_ms());
+        let is_latest = info.state == BridgeState::Failing
+            && info.last_error_at == Some(time_text(failed_ms))
+            && info.last_copied_at < info.last_error_at;
         let is_idle = bridge.sending.try_write().is_ok();
-        let failure = info.last_error_at.filter(|_| is_idle && info.state == BridgeState::Failing);
-        if failure.is_some() && failure == earlier_failure {
+        if is_latest && is_idle && wall_ms() >= failed_ms + FAILURE_SHOWN_MS {
             bridge.status.stand_by(wall_ms());
         }
-        earlier_failure = failure;
     }
 }
 
@@ -348,7 +352,9 @@ impl<W: Writer> Sender<W> {
             errors().find(|error| matches!(error, BrokerError::Unreachable(_)) && !has_culprit);
         self.is_unreachable = unreachable.is_some();
         if let Some(error) = unreachable {
-            self.bridge.status.failed(&error.to_string(), wall_ms());
+            let now_ms = wall_ms();
+            self.bridge.send_failed_ms.store(now_ms, Ordering::Relaxed);
+            self.bridge.status.failed(&error.to_string(), now_ms);
         } else if ending.is_none() {
             self.backoff = Backoff::new();
         }
@@ -384,7 +390,7 @@ impl<W: Writer> Sender<W> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::sync::atomic::AtomicBool;
 
     use futures_util::future::join_all;
     use tidings_cloudevents::Binding;

@@ -30,7 +30,7 @@ use crate::record_ids::RecordIds;
 
 /// How long the only attempt may take to store messages that the broker is about to drop. It is short, because a node
 /// that is restarted sooner returns them once more.
-const LAST_CHANCE: Duration = Duration::from_secs(1);
+const LAST_CHANCE: Duration = Duration::from_secs(3);
 
 /// Publishes the messages of one connection to the broker, or of one retry.
 pub(super) struct Publishing<'a> {

@@ -1,7 +1,7 @@
 //! Reads a queue of RabbitMQ.
 //!
 //! When a connection ends, a quorum queue puts its unacknowledged messages behind those that have returned earlier. So
-//! order survives only if each reader takes all the returned messages at once, and all have the same prefetch limit.
+//! order survives only if each reader takes all the returned messages at once. Only an unreadable message prevents that.
 //! The queue drops a message that returns too often, so the reader tells the bridge of each message's [`Returns`].
 
 use std::hash::{BuildHasher, RandomState};
