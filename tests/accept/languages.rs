@@ -109,6 +109,7 @@ in_each_language!("acceptance", gaps:
 
 in_each_language!("acceptance", operations:
     a_withdrawn_canary_stops_only_its_own_type_and_state,
+    a_migrated_key_goes_straight_to_the_new_version,
     a_broken_process_beside_a_healthy_one_costs_no_dead_letter,
     sigterm_repeats_nothing,
     sigkill_loses_nothing,

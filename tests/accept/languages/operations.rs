@@ -93,6 +93,27 @@ pub(super) fn a_withdrawn_canary_stops_only_its_own_type_and_state(language: Lan
     assert_eq!(it.account("ann")["state"]["balance"], 508);
 }
 
+/// There are more migrated keys than may be ready for one version at a time.
+pub(super) fn a_migrated_key_goes_straight_to_the_new_version(language: Language) {
+    let it = Deployment::on_one_node(language);
+    let _canary = it.start(["canary"]);
+    let keys = Vec::from_iter((0..300).map(|number| format!("key-{number}")));
+    it.handle("accounts", keys.iter().map(|key| deposit(&format!("first-{key}"), key, 1)));
+    let _old = it.start(["blue", "green", "red"]);
+    let deposits = keys.iter().flat_map(|key| {
+        [
+            deposit(&format!("new-{key}"), key, 1),
+            deposit(&format!("old-{key}"), &format!("old-{key}"), 1),
+        ]
+    });
+    it.handle("accounts", deposits);
+    assert_eq!(processes_of(&it, "new-"), ["canary"; 300]);
+    let steps: BTreeSet<_> = it.journal("new-").into_iter().map(|line| line.step).collect();
+    assert_eq!(steps, ["start 1", "end"].map(str::to_owned).into());
+    assert!(processes_of(&it, "old-").iter().any(|process| process != "canary"));
+    assert!(!it.get("/v1/instances").to_string().contains("tidings.state"));
+}
+
 /// A job has only three attempts, a few milliseconds apart.
 pub(super) fn a_broken_process_beside_a_healthy_one_costs_no_dead_letter(language: Language) {
     let it = Deployment::on_one_node(language);

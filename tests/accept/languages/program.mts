@@ -135,6 +135,10 @@ const accounts = service("accounts", {
       case "set_timers":
         cx.setTimer("bonus", "20ms");
         return cx.setTimer("fee", "1h");
+      case "set_deadlines":
+        cx.setTimer("bonus", "1h");
+        cx.setTimerAt("bonus", new Date("1969-12-31T23:00:00Z"));
+        return cx.setTimerAt("fee", new Date("2100-01-01T00:00:00Z"));
       case "remind":
         return cx.setTimer("reminder", "20ms");
       case "cancel_fee":

@@ -8,7 +8,7 @@ import sys
 import time
 from contextlib import suppress
 from contextvars import ContextVar
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
@@ -173,6 +173,10 @@ async def change(event: Change, cx: Cx[Account]) -> None:
         case "set_timers":
             cx.set_timer("bonus", 0.02)
             cx.set_timer("fee", timedelta(hours=1))
+        case "set_deadlines":
+            cx.set_timer("bonus", timedelta(hours=1))
+            cx.set_timer_at("bonus", datetime(1969, 12, 31, 23, tzinfo=UTC))
+            cx.set_timer_at("fee", datetime(2100, 1, 1, tzinfo=UTC))
         case "remind":
             cx.set_timer("reminder", 0.02)
         case "cancel_fee":

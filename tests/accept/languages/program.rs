@@ -9,6 +9,7 @@ use std::fmt::Write;
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::sync::LazyLock;
+use std::time::SystemTime;
 
 use rustix::process::{Signal, getpid, kill_process};
 use serde_json::json;
@@ -265,6 +266,11 @@ impl<const VERSION: u32> Accounts<VERSION> {
             "set_timers" => {
                 cx.set_timer("bonus", 20.millis());
                 cx.set_timer("fee", 1.hours());
+            }
+            "set_deadlines" => {
+                cx.set_timer("bonus", 1.hours());
+                cx.set_timer_at("bonus", SystemTime::UNIX_EPOCH - 1.hours());
+                cx.set_timer_at("fee", SystemTime::UNIX_EPOCH + 4_102_444_800.secs());
             }
             "remind" => cx.set_timer("reminder", 20.millis()),
             "cancel_fee" => cx.cancel_timer("fee"),

@@ -43,6 +43,7 @@ const ONE_PROCESS: &[Case] = cases![
     requests::a_handler_cannot_ask,
     state::only_successes_change_the_state,
     state::timers_fire_unless_they_are_cancelled,
+    state::a_deadline_is_exact_and_may_have_passed,
     state::a_timer_passes_on_the_encoding_of_its_key,
     state::state_can_be_deleted_or_expire,
     state::a_repeated_request_gets_the_same_reply,

@@ -31,6 +31,15 @@ pub(super) fn timers_fire_unless_they_are_cancelled(it: &Deployment) {
     assert_eq!(it.account("bob")["state"]["balance"], 10);
 }
 
+/// The deadline `bonus` has passed, and replaces a timer that is due in an hour.
+pub(super) fn a_deadline_is_exact_and_may_have_passed(it: &Deployment) {
+    it.handle("accounts", [change("zed", "set_deadlines")]);
+    becomes(PATIENCE, json!({"balance": 10}), || it.account("zed")["state"].clone());
+    let account = it.account("zed");
+    let [fee] = items(&account["timers"]) else { panic!("{account}") };
+    assert_contains(&fee.to_string(), "2100-01-01T00:00:00");
+}
+
 /// Only the first key was binary at Kafka. The handler of each timer emits an event with its key.
 pub(super) fn a_timer_passes_on_the_encoding_of_its_key(it: &Deployment) {
     let encoding = json!(["kafka-key-encoding", "hex"]);

@@ -303,7 +303,14 @@ pub struct ReportedOutcome {
     /// Only with `ack`: sets timers by name, in milliseconds from now.
     #[serde(default, deserialize_with = "null_as_default")]
     pub timers: BTreeMap<String, u64>,
-    /// Only with `ack`: cancels these timers. None of them may be in `timers`.
+    /// Only with `ack`: sets timers by name, in milliseconds since 1970. A time in the past is due at once.
+    #[serde(
+        default,
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "BTreeMap::is_empty"
+    )]
+    pub timers_at: BTreeMap<String, u64>,
+    /// Only with `ack`: cancels these timers. None of them may be in `timers` or `timers_at`.
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     pub cancel_timers: Vec<String>,
     /// Only with `ack`: deletes the key's state, timers and entries after this time.
@@ -347,6 +354,7 @@ impl ReportedOutcome {
             state_is_null: false,
             delete_state: false,
             timers: BTreeMap::new(),
+            timers_at: BTreeMap::new(),
             cancel_timers: Vec::new(),
             expire_in_ms: None,
             cancel_expiry: false,
@@ -367,6 +375,7 @@ impl ReportedOutcome {
             || self.state_is_null
             || self.delete_state
             || !self.timers.is_empty()
+            || !self.timers_at.is_empty()
             || !self.cancel_timers.is_empty()
             || self.expire_in_ms.is_some()
             || self.cancel_expiry

@@ -9,11 +9,15 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tidings_types::claim::ClientKey;
 use tidings_types::cron::DeclaredSchedules;
-use tidings_types::filter::EventFilters;
+use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::limits::DELIVERY_EVENTS_DEFAULT;
 pub use tidings_types::priority::Priority;
 use tidings_types::timer::EXPIRY_TYPE;
 use tidings_types::workflow::DeclaredWorkflow;
+
+/// A state version above 1 travels as an ignored type: this prefix and the number. So processes of all releases can
+/// exchange declarations.
+const STATE_VERSION_PREFIX: &str = "tidings.state.v";
 
 /// The event types and limits of one member's service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +25,8 @@ pub struct Declaration {
     /// The events that the service has a handler for. `None` if it handles every event, as a
     /// bridge does.
     pub handled: Option<EventFilters>,
-    /// The events that the service acknowledges without a handler, on purpose.
+    /// The events that the service acknowledges without a handler, on purpose, and its
+    /// [state version](Self::state_version).
     pub ignored: EventFilters,
     /// The client of a hosted instance, if it can claim its running events.
     pub client: Option<ClientKey>,
@@ -107,6 +112,26 @@ impl Declaration {
         self.handled.as_ref().is_some_and(|it| !it.with_type(Some(EXPIRY_TYPE)).is_empty())
     }
 
+    /// Adds the newest version of keyed state that the service can read.
+    #[must_use]
+    pub fn with_state_version(mut self, version: u32) -> Self {
+        if version > 1 {
+            let marker = EventFilter::of_type(&format!("{STATE_VERSION_PREFIX}{version}"));
+            self.ignored = self.ignored.iter().cloned().chain([marker]).collect();
+        }
+        self
+    }
+
+    /// The newest version of keyed state that the service can read. It is 1 if its library does not tell.
+    pub fn state_version(&self) -> u32 {
+        self.ignored.iter().find_map(state_version_in).unwrap_or(1)
+    }
+
+    /// The events that the service's author has listed as ignored.
+    pub fn ignored_by_author(&self) -> EventFilters {
+        self.ignored.select(|filter| state_version_in(filter).is_none())
+    }
+
     /// Whether a batch that starts with this event is formed for a handler of batches. A service
     /// that has such a handler and takes every event, or does not handle this event, gets such a
     /// batch too.
@@ -139,6 +164,10 @@ impl Declaration {
     pub fn filter_sets(&self) -> impl Iterator<Item = &EventFilters> {
         self.handled.iter().chain([&self.ignored, &self.batched, &self.high, &self.low])
     }
+}
+
+fn state_version_in(filter: &EventFilter) -> Option<u32> {
+    filter.kind().strip_prefix(STATE_VERSION_PREFIX)?.parse().ok()
 }
 
 impl Limit {

@@ -37,7 +37,7 @@ use crate::metadata::Metadata;
 use crate::outbox::OutboxRow;
 #[cfg(feature = "postgres")]
 use crate::postgres::transaction::Transaction;
-use crate::publish::Publisher;
+use crate::publish::{Publisher, wall_ms};
 use crate::step::call::CallSteps;
 
 pub use asks::Ask;
@@ -238,6 +238,14 @@ impl StateCx {
     pub fn set_timer(&mut self, name: impl Into<String>, delay: Duration) {
         let name = self.timer_name(name.into());
         self.edits.push(RowEdit::SetTimer { name, due_ms: self.due_ms(delay) });
+    }
+
+    /// Like [`set_timer`](Self::set_timer), for a deadline by the cluster's clock. If `time` has passed, as after an
+    /// outage, the timer is due at once.
+    pub fn set_timer_at(&mut self, name: impl Into<String>, time: SystemTime) {
+        let name = self.timer_name(name.into());
+        let due_ms = wall_ms(time).max(self.due_ms(Duration::ZERO));
+        self.edits.push(RowEdit::SetTimer { name, due_ms });
     }
 
     /// Cancels this key's timer with this name, if it exists and this handler call succeeds.

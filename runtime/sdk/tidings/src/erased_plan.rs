@@ -161,6 +161,9 @@ impl ErasedPlan {
             cancellable: cancellable.flat_map(PlannedHandler::types).filter_map(filter).collect(),
             workflows: self.workflows.iter().flat_map(PlannedWorkflow::declared).collect(),
         }
+        .with_state_version(
+            self.handlers.iter().find_map(PlannedHandler::state_version).unwrap_or(1),
+        )
     }
 
     /// The handler that takes a type from a topic, with its index.

@@ -91,6 +91,16 @@ impl PlannedHandler {
         self
     }
 
+    /// The version of the state that it takes, if any.
+    pub(crate) fn state_version(&self) -> Option<u32> {
+        match &self.handler {
+            ErasedHandler::Single(ErasedSingle::Stateful(handler)) => {
+                Some(handler.format.version())
+            }
+            _ => None,
+        }
+    }
+
     /// Whether it takes the state of its event's key.
     pub(crate) const fn is_stateful(&self) -> bool {
         matches!(

@@ -156,6 +156,8 @@ export interface StateCx<State, Resources = {}> extends Cx<Resources> {
    * @throws {Fatal} if the service has no handler for the name.
    */
   setTimer(name: string, delay: Duration): void;
+  /** Like `setTimer`, for a deadline by the cluster's clock. If `time` has passed, as after an outage, it is due at once. */
+  setTimerAt(name: string, time: Date): void;
   /** Cancels one of this key's timers, if it is set. A timer can be cancelled until its handler starts. */
   cancelTimer(name: string): void;
   /** Deletes this key's state, entries and timers after a delay. Replaces any earlier expiry. */

@@ -369,14 +369,23 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   }
 
   setTimer(name: string, delay: Duration): void {
-    if (!this.#host.hasTimer(name)) {
-      throw new Unstorable(`the timer "${name}" has no handler; add one with onTimer`);
-    }
-    this.#editTimer(name, millis(delay));
+    this.#checkTimerHandler(name);
+    const delayMs = millis(delay);
+    const effects = this.#clearTimer(name);
+    effects.timers = { ...effects.timers, [name]: delayMs };
+  }
+
+  setTimerAt(name: string, time: Date): void {
+    this.#checkTimerHandler(name);
+    const timeMs = time.getTime();
+    if (Number.isNaN(timeMs)) throw new RangeError(`the timer "${name}" has an invalid date`);
+    const effects = this.#clearTimer(name);
+    effects.timers_at = { ...effects.timers_at, [name]: Math.max(timeMs, 0) };
   }
 
   cancelTimer(name: string): void {
-    this.#editTimer(name, null);
+    const effects = this.#clearTimer(name);
+    effects.timers = { ...effects.timers, [name]: null };
   }
 
   expireIn(delay: Duration): void {
@@ -391,6 +400,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     const effects = this.#openEffects("delete the state");
     effects.delete_state = true;
     delete effects.timers;
+    delete effects.timers_at;
     delete effects.expire_in_ms;
     if (this.#call.hasReturned) return;
     this.#openWrites().clearAll();
@@ -452,7 +462,14 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     (this.#openEffects("emit an event").emit ??= []).push(event);
   }
 
-  #editTimer(name: string, delayMs: number | null): void {
+  #checkTimerHandler(name: string): void {
+    if (!this.#host.hasTimer(name)) {
+      throw new Unstorable(`the timer "${name}" has no handler; add one with onTimer`);
+    }
+  }
+
+  /** Checks a timer's name, and returns the effects without earlier changes to that timer. */
+  #clearTimer(name: string): Effects {
     const nBytes = utf8Length(name);
     if (nBytes < 1 || nBytes > TIMER_NAME_BYTES_MAX) {
       throw new Unstorable(
@@ -464,7 +481,9 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
         `the timer name "${name}" is reserved for workflows; choose one without the prefix "tidings."`,
       );
     const effects = this.#openEffects("change a timer");
-    effects.timers = { ...effects.timers, [name]: delayMs };
+    delete effects.timers?.[name];
+    delete effects.timers_at?.[name];
+    return effects;
   }
 
   #openEffects(action: string): Effects {

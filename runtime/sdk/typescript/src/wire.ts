@@ -382,6 +382,9 @@ export interface components {
             timers?: {
                 [key: string]: number;
             } | undefined;
+            timers_at?: {
+                [key: string]: number;
+            } | undefined;
             token: string;
             trace?: string | undefined;
             turn?: components["schemas"]["Turn"] | undefined;

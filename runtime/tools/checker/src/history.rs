@@ -348,6 +348,8 @@ pub enum Impact {
     Failover,
     /// Handlers cannot use their database.
     Database,
+    /// A new version of a program starts, in a deploy or as a canary.
+    NewVersion,
 }
 
 /// Whether a fault took effect.

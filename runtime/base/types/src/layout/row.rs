@@ -87,6 +87,11 @@ pub fn row_hash(row: &[u8]) -> u64 {
     }
 }
 
+/// [`Row::version`] of an encoded row, without parsing it; 0 if the key has no row.
+pub fn state_version(row: &[u8]) -> u32 {
+    row.first_chunk().copied().map_or(0, u32::from_le_bytes)
+}
+
 /// Whether an encoded row has a [revision](Row::revision).
 pub fn has_revision(row: &[u8]) -> bool {
     has_bit(row, REVISION_BIT)

@@ -106,7 +106,7 @@ impl Actor for SupervisorActor {
         let now = self.process().now();
         let status = ServiceStatus {
             handled: self.spec.declaration.handled.clone(),
-            ignored: self.spec.declaration.ignored.clone(),
+            ignored: self.spec.declaration.ignored_by_author(),
             ..ServiceStatus::starting(n_workers, self.spec.strategy, now)
         };
         let supervisor = myself.clone();

@@ -69,8 +69,8 @@ pub(super) async fn run(
     let name = &consumer.group;
     let declaration = consumer.plan.declaration();
     let status = ServiceStatus {
+        ignored: declaration.ignored_by_author(),
         handled: declaration.handled,
-        ignored: declaration.ignored,
         ..ServiceStatus::starting(0, Strategy::OneForOne, instance.now())
     };
     if consumer.plan.is_broadcast {

@@ -10,6 +10,7 @@ use tidings_config::quantity::show_size;
 use tidings_types::credential::TopicPattern;
 use tidings_types::filter::ANY_TYPE;
 use tidings_types::limits::GROUP_SUBSCRIPTIONS_MAX;
+use tidings_types::name::GroupOwner;
 
 use crate::problems::advice::Advice;
 use crate::problems::requests::is_nearly_full;
@@ -136,7 +137,12 @@ impl GroupProblems<'_> {
         let advice = match state {
             ServiceState::Running => return None,
             ServiceState::NotRunning if *oldest_unsettled_ms > BEHIND_MS || *redriven > 0 => {
-                "Start it: it resumes where it stopped.".to_owned()
+                match node.as_deref().and_then(GroupOwner::parse) {
+                    Some(GroupOwner::Process(process)) if process.is_instance() => {
+                        "If its instance is restarted, that creates a new copy.".to_owned()
+                    }
+                    _ => "Start it: it resumes where it stopped.".to_owned(),
+                }
             }
             _ if n_waiting > 0 && self.waiting_ms() > CHANGING_MS => {
                 format!("It is still {state}: see its log.")

@@ -260,14 +260,15 @@ fn check_fields(
     let plan = &consumer.plan;
     within("delay_ms", body.delay_ms.unwrap_or_default(), RETRY_DELAY_MS)?;
     // A handler may cancel all timers and set as many new timers.
-    let n_timers = body.timers.len() + body.cancel_timers.len();
+    let set_timers = || body.timers.keys().chain(body.timers_at.keys());
+    let n_timers = set_timers().count() + body.cancel_timers.len();
     within(
         "the length of timers and cancel_timers",
         n_timers as u64,
         0..=2 * KEY_TIMERS_MAX as u64,
     )?;
     let state = value_or_null("state", body.state.as_deref(), body.state_is_null)?;
-    let mut changed_names = body.maps.keys().chain(body.timers.keys()).chain(&body.cancel_timers);
+    let mut changed_names = body.maps.keys().chain(set_timers()).chain(&body.cancel_timers);
     let mistakes = [
         (
             body.delay_ms.is_some()
@@ -313,19 +314,23 @@ fn check_fields(
             "an entry can be in only one of set, set_null and remove",
         ),
         (
-            body.cancel_timers.iter().any(|name| body.timers.contains_key(name)),
+            set_timers().any(|name| body.cancel_timers.contains(name)),
             "an ack cannot both set and cancel a timer",
+        ),
+        (
+            body.timers.keys().any(|name| body.timers_at.contains_key(name)),
+            "a timer can be in only one of timers and timers_at",
         ),
         (
             body.expire_in_ms.is_some() && body.cancel_expiry,
             "an ack cannot have both expire_in_ms and cancel_expiry",
         ),
         (
-            body.timers.keys().any(|name| !is_reserved(name)) && !plan.handles_timers(),
+            set_timers().any(|name| !is_reserved(name)) && !plan.handles_timers(),
             "the handler set a timer, but the plan has no timer handler",
         ),
         (
-            body.timers.keys().any(|name| is_reserved(name)) && !plan.handles(WORKFLOW_TIMER_TYPE),
+            set_timers().any(|name| is_reserved(name)) && !plan.handles(WORKFLOW_TIMER_TYPE),
             "timer names that start with `tidings.` are reserved for workflows",
         ),
         (
@@ -394,6 +399,9 @@ fn ack(body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Ack {
     }
     for (name, delay_ms) in body.timers {
         edits.push(RowEdit::SetTimer { name, due_ms: due(delay_ms) });
+    }
+    for (name, time_ms) in body.timers_at {
+        edits.push(RowEdit::SetTimer { name, due_ms: time_ms.max(now_ms) });
     }
     if body.expire_in_ms.is_some() || body.cancel_expiry {
         edits.push(RowEdit::SetExpiry { due_ms: body.expire_in_ms.map(due) });

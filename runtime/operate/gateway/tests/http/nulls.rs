@@ -213,6 +213,8 @@ fn only_explicit_fields_clear_state_timers_and_expiry() {
     for ambiguous in [
         json!({"timers": {"unpaid": null}}),
         json!({"timers": {"unpaid": 1}, "cancel_timers": ["unpaid"]}),
+        json!({"timers_at": {"unpaid": 1}, "cancel_timers": ["unpaid"]}),
+        json!({"timers_at": {"unpaid": 1}, "timers": {"unpaid": 1}}),
         json!({"expire_in_ms": 1, "cancel_expiry": true}),
         json!({"state": 1, "state_is_null": true}),
         json!({"delete_state": true, "state_is_null": true}),

@@ -390,6 +390,7 @@ class Outcome(Struct, omit_defaults=True, gc=False):
     steps_unopened: bool = False
     ticket_replies: list[TicketReply] | None = None
     timers: dict[str, int] | None = None
+    timers_at: dict[str, int] | None = None
     trace: str | None = None
     turn: Turn | None = None
     unreached_steps: list[str] | None = None

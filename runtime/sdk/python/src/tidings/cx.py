@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, 
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from math import ceil
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypedDict, Unpack, overload
 
@@ -40,7 +41,7 @@ from .ask import AnsweredTypes, Ask, encode_context, types_of_handler
 from .blocking import Client
 from .cancellation import Cancelled, EventRef
 from .client import AsyncClient, ServiceRef, name_of_service
-from .duration import Duration, millis
+from .duration import Duration, due_time, millis
 from .errors import Refused, ServiceError, Unavailable, UnreadableState
 from .event import Event, RawEvent, Request, encode, reply_type_of
 from .failure import Interrupted, UnlistedRequest, Unstorable
@@ -611,17 +612,25 @@ class Cx(Generic[State, Db]):
         """
         ack = self._stateful_ack(CHANGES_STATE)
         ack.delete_state = True
-        ack.timers = ack.cancel_timers = ack.expire_in_ms = None
+        ack.timers = ack.timers_at = ack.cancel_timers = ack.expire_in_ms = None
         ack.cancel_expiry = False
         self._drafts.clear()
 
     def set_timer(self, name: str, delay: Duration) -> None:
         """Sets or replaces one of this key's timers. A key can have 16, including its expiry."""
-        self._edit_timer(name, millis(delay))
+        ack = self._clear_timer(name, is_set=True)
+        ack.timers = (ack.timers or {}) | {name: millis(delay)}
+
+    def set_timer_at(self, name: str, time: datetime) -> None:
+        """Like `set_timer`, for a timezone-aware time. If that has passed, it is due at once."""
+        time_ms = max(0, ceil(due_time(time).timestamp() * 1000))
+        ack = self._clear_timer(name, is_set=True)
+        ack.timers_at = (ack.timers_at or {}) | {name: time_ms}
 
     def cancel_timer(self, name: str) -> None:
         """Cancels one of this key's timers, even if it is already due."""
-        self._edit_timer(name, None)
+        ack = self._clear_timer(name, is_set=False)
+        ack.cancel_timers = [*(ack.cancel_timers or ()), name]
 
     def expire_in(self, delay: Duration) -> None:
         """Deletes this key's state, entries and timers after `delay`, without calling a handler."""
@@ -675,7 +684,8 @@ class Cx(Generic[State, Db]):
     def _cancel_blocking(self, service: str | ServiceRef, request: Cancellation) -> Cancelled:
         return self.blocking_client._cancel(service, request)
 
-    def _edit_timer(self, name: str, delay_ms: int | None) -> None:
+    def _clear_timer(self, name: str, *, is_set: bool) -> Outcome:
+        """Checks a timer's name, and returns the ack without earlier changes to that timer."""
         ack = self._stateful_ack("changes a timer")
         if not 1 <= len(name.encode()) <= _TIMER_NAME_BYTES_MAX:
             raise Unstorable(f"a timer name must be 1 to {_TIMER_NAME_BYTES_MAX} bytes")
@@ -683,17 +693,13 @@ class Cx(Generic[State, Db]):
             raise Unstorable(
                 f"rename the timer {name!r}: the prefix {RESERVED_PREFIX!r} is reserved"
             )
-        if delay_ms is not None and not self._scope.handles_timer(name):
+        if is_set and not self._scope.handles_timer(name):
             raise Unstorable(f"{self.service} has no handler for the timer {name!r}")
-        timers = ack.timers or {}
-        cancelled = [other for other in ack.cancel_timers or () if other != name]
-        if delay_ms is None:
-            timers.pop(name, None)
-            cancelled.append(name)
-        else:
-            timers[name] = delay_ms
-        ack.timers = timers or None
-        ack.cancel_timers = cancelled or None
+        for timers in (ack.timers, ack.timers_at):
+            if timers:
+                timers.pop(name, None)
+        ack.cancel_timers = [other for other in ack.cancel_timers or () if other != name] or None
+        return ack
 
     def _set_reply(self, event: object, reply: object) -> None:
         """`None` is a reply only if the type of the request allows it."""

@@ -497,6 +497,12 @@ class TestCx(Cx[State, Db]):
         return delays | dict.fromkeys(self._ack.cancel_timers or ())
 
     @property
+    def timers_at(self) -> dict[str, datetime]:
+        """The time of each timer that was set with `set_timer_at`."""
+        times = self._ack.timers_at or {}
+        return {name: datetime.fromtimestamp(ms / 1000, UTC) for name, ms in times.items()}
+
+    @property
     def expiry(self) -> timedelta | None:
         """The delay of `expire_in`."""
         return _delay(self._ack.expire_in_ms)

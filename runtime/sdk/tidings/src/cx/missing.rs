@@ -3,7 +3,7 @@
 //! The compiler would only say that there is no such method. So `Cx` has hidden methods with the same names, whose
 //! bounds nothing meets: each call is an error with our own text. The `for<'a>` defers a bound to the call.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use super::Cx;
 use crate::map::{Map, MapHandle};
@@ -53,6 +53,12 @@ impl Cx {
     }
 
     pub fn set_timer(&mut self, _name: impl Into<String>, _delay: Duration)
+    where
+        for<'a> &'a Self: HasState,
+    {
+    }
+
+    pub fn set_timer_at(&mut self, _name: impl Into<String>, _time: SystemTime)
     where
         for<'a> &'a Self: HasState,
     {

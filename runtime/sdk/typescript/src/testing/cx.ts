@@ -74,6 +74,8 @@ export interface TestCx<State, Resources, Db = unknown>
   repliedTo(ticket: Ticket<never>): Json | undefined;
   /** The delay of each set timer in milliseconds, and `null` for each cancelled one. */
   readonly timers: Record<string, number | null>;
+  /** The time of each timer that was set with `setTimerAt`. */
+  readonly timersAt: Record<string, Date>;
   /** The delay of the expiry, `null` if it was cancelled, and `undefined` if it is unchanged. */
   readonly expiresInMs: number | null | undefined;
   readonly isStateDeleted: boolean;
@@ -140,6 +142,10 @@ class TestDelivery extends Delivery implements TestCx<unknown, {}> {
   }
   get timers() {
     return this.effects.timers ?? {};
+  }
+  get timersAt() {
+    const times = Object.entries(this.effects.timers_at ?? {});
+    return Object.fromEntries(times.map(([name, timeMs]) => [name, new Date(timeMs)]));
   }
   get expiresInMs() {
     return this.effects.expire_in_ms;

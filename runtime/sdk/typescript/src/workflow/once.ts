@@ -31,6 +31,7 @@ export function onceCx(open: () => Delivery): OnceCx<unknown> {
     emitRaw: (topic, event, options) => open().emitRaw(topic, event, options),
     replyTo: (ticket, schema, reply) => open().replyTo(ticket, schema, reply),
     setTimer: (name, delay) => open().setTimer(name, delay),
+    setTimerAt: (name, time) => open().setTimerAt(name, time),
     cancelTimer: (name) => open().cancelTimer(name),
     expireIn: (delay) => open().expireIn(delay),
     cancelExpiry: () => open().cancelExpiry(),

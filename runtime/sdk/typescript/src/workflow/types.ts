@@ -72,7 +72,14 @@ export type Selected<Branches> = {
 
 type Effectful = "key" | "resources" | "log" | "now" | "emit" | "emitRaw" | "replyTo";
 type Stateful =
-  "state" | "map" | "setTimer" | "cancelTimer" | "expireIn" | "cancelExpiry" | "deleteState";
+  | "state"
+  | "map"
+  | "setTimer"
+  | "setTimerAt"
+  | "cancelTimer"
+  | "expireIn"
+  | "cancelExpiry"
+  | "deleteState";
 
 /** The context inside `wf.once`. State, maps and timers need a service with `state`. */
 export type OnceCx<State = never, Resources = {}> = Pick<Cx<Resources>, Effectful> &

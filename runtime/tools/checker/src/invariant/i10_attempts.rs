@@ -9,7 +9,8 @@
 //! been lost: its worker, process or membership ended since, or a stateful group rejected it. An event on which three processes
 //! crashed is dead-lettered even if it has attempts left. Below that limit, each crash may give the event
 //! one extra attempt. An instance cannot report its own crash, so the leader counts the attempt
-//! of an event that it had sent there alone, even if no handler had started.
+//! of an event that it had sent there alone, even if no handler had started. If a fault takes a deploy's new instances
+//! away, the old ones reject the migrated keys, which uses any number of attempts without a handler.
 //!
 //! Every attempt has a number, but a failure does not count if the handler asked to wait, a
 //! circuit breaker was open, or its member may have been at fault.
@@ -23,11 +24,13 @@ use std::ops::Range;
 
 use crate::facts::{Facts, GroupEvent, Handling, Interruption};
 use crate::findings::{Breaks, Findings, Point};
-use crate::history::{HandlerOutcome, HistoryEvent};
+use crate::history::{HandlerOutcome, HistoryEvent, Impact};
 use crate::violation::Invariant;
 
 /// Crashes during one event after which it is dead-lettered.
 const CONVICTED_BY: usize = 3;
+/// More attempts than any event has. Sums with it don't overflow.
+const UNLIMITED: u32 = u32::MAX / 4;
 /// Different events that must fail before a circuit breaker opens.
 const BREAKER_EVENTS: usize = 5;
 
@@ -174,10 +177,24 @@ fn wrong(
 /// If a client has this handling, any fault can have let a lease expire, which counts as a crash.
 fn n_hidden_attempts(facts: &Facts<'_>, handling: Option<&Handling>, lines: Range<usize>) -> u32 {
     let Some(first) = facts.run.and_then(|run| run.first_instance) else { return 0 };
+    if has_deploy_with_fault(facts, lines.end) {
+        return UNLIMITED;
+    }
     let ends = facts.cuts.down.range(first..).flat_map(|(_, lines)| lines);
     let is_of_client = handling.is_some_and(|handling| facts.is_client(handling.node));
     let crashes = ends.chain(facts.faults.iter().take_while(|_| is_of_client));
     crashes.filter(|line| lines.contains(*line)).take(CONVICTED_BY - 1).count() as u32
+}
+
+/// Whether a new version has started before this line, and another fault has happened too.
+fn has_deploy_with_fault(facts: &Facts<'_>, before: usize) -> bool {
+    let is_deploy = |line: &&usize| {
+        let seen = facts.lines.get(**line).map(|line| &line.seen);
+        matches!(seen, Some(HistoryEvent::Fault { impact: Some(Impact::NewVersion), .. }))
+    };
+    let faults = facts.faults.iter().filter(|line| **line < before);
+    let n_deploys = faults.clone().filter(is_deploy).count();
+    n_deploys > 0 && faults.count() > n_deploys
 }
 
 /// The line of the first call that published an event. No earlier crash can have used one of its attempts.

@@ -232,6 +232,31 @@ fn i10_a_crash_before_the_publish_hides_no_attempt() {
     story.breaks(&[I10]);
 }
 
+/// Old instances reject a migrated key only while a fault has taken the new ones away.
+#[test]
+fn i10_a_deploy_hides_attempts_only_after_a_fault() {
+    use crate::history::Impact::{Failover, NewVersion};
+    use crate::history::Installed;
+
+    let cases: [(&[_], &[_]); 3] =
+        [(&[NewVersion], &[I10]), (&[Failover], &[I10]), (&[NewVersion, Failover], &[])];
+    for (impacts, expected) in cases {
+        let mut story = begin(|run| {
+            run.first_instance = Some(4);
+            run.attempts_max = 9;
+        });
+        story.seen.extend(impacts.iter().map(|&impact| HistoryEvent::Fault {
+            what: String::new(),
+            impact: Some(impact),
+            node: None,
+            installed: Installed::Yes,
+        }));
+        store(&mut story, FIRST, KEY);
+        attempt(&mut story, FIRST, KEY, 7, Done);
+        story.breaks(expected);
+    }
+}
+
 /// An instance can crash before it starts an event that it got alone. Nobody knows that, so the attempt
 /// counts. The crash of a node hides no attempt.
 #[test]

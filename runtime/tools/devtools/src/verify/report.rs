@@ -215,7 +215,11 @@ impl VerifyReport {
         );
         row("delivered", stats.delivered, &delivered);
         if self.has_program {
-            row("ignored", stats.ignored, "the service has no handler for their type");
+            row(
+                "ignored",
+                stats.ignored,
+                "types without a handler, and cancelled or replaced timers",
+            );
             row("failed attempts", stats.failed_attempts, "errors, panics and timeouts");
             let remark = "each must be allowed by the publish file, unless only kills caused it";
             row("dead letters", stats.dead_letters, remark);

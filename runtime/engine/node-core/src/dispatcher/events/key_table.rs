@@ -86,6 +86,8 @@ pub(crate) struct Key {
     pub(crate) lifted_to: Option<PriorityClass>,
     /// In a stateful group, its row if that is loaded.
     pub(crate) row: Option<SlotId>,
+    /// The state version in the row that was loaded last. It outlasts the row, so that the key can wait without it.
+    pub(crate) state_version: u32,
     /// Its [uncommitted changes](crate::dispatcher::keyed_state::key_commits). None of its events starts meanwhile.
     pub(crate) lock: Option<LockId>,
 }

@@ -4,6 +4,7 @@
 //!
 //! | event | goes to |
 //! |---|---|
+//! | a running version handles it, and can read its key's state | these versions |
 //! | a running version handles it | these versions |
 //! | the group remembers a handler for it | the versions that ignore it on purpose |
 //! | the group remembers its type for another topic, or another version of its type | the versions that know the type, and so make it a dead letter unless they ignore it |
@@ -55,7 +56,7 @@ pub(crate) struct EventTypes {
     topics: BTreeMap<TopicId, TopicName>,
     /// The filters that the log remembers for the group.
     remembered: EventFilters,
-    /// One declaration for all members that handle and ignore the same events.
+    /// One declaration for all members that handle and ignore the same events, and have the same state version.
     versions: Vec<Declaration>,
     version_of: BTreeMap<MemberIdx, usize>,
     /// Counts the changes of `remembered` and `versions`.
@@ -116,14 +117,38 @@ impl EventTypes {
         self.may_restrict
     }
 
-    /// The restriction that applies to an event, if any.
+    /// The restriction that applies to an event whose key has this version of its state, if any.
     #[inline]
-    pub(crate) fn restriction(&self, topic: TopicId, event: &Event) -> Option<Restriction> {
+    pub(crate) fn restriction(
+        &self,
+        topic: TopicId,
+        event: &Event,
+        state_version: u32,
+    ) -> Option<Restriction> {
         if self.may_restrict {
-            self.find_restriction(self.shown(topic), event.kind())
+            self.find_restriction_with_state(self.shown(topic), event.kind(), state_version)
         } else {
             None
         }
+    }
+
+    /// If no version can read the state, the event still goes to one. Its failure tells operators why the key waits.
+    fn find_restriction_with_state(
+        &self,
+        topic: &str,
+        kind: &str,
+        state_version: u32,
+    ) -> Option<Restriction> {
+        if state_version > 1 {
+            let can_handle = |version: &Declaration| {
+                version.state_version() >= state_version && version.handles(topic, kind)
+            };
+            let readers = self.restrict_to(can_handle)?;
+            if readers.versions != 0 {
+                return Some(readers);
+            }
+        }
+        self.find_restriction(topic, kind)
     }
 
     fn find_restriction(&self, topic: &str, kind: &str) -> Option<Restriction> {
@@ -242,6 +267,24 @@ mod tests {
         let takes =
             |&member: &MemberIdx| restriction.is_none_or(|it| types.is_accepted_by(it, member));
         types.version_of.keys().copied().filter(takes).collect()
+    }
+
+    #[test]
+    fn a_migrated_key_goes_to_the_members_that_can_read_it() {
+        let members = [("t/a.v1 t/old.v1", 1), ("t/a.v1", 2), ("t/a.v1", 10)];
+        let types = group("", &members.map(|(kinds, n)| version(kinds, "").with_state_version(n)));
+        let takers = |kind, state_version| -> Vec<MemberIdx> {
+            let restriction = types.find_restriction_with_state("t", kind, state_version);
+            let takes = |&member: &MemberIdx| {
+                restriction.is_none_or(|restriction| types.is_accepted_by(restriction, member))
+            };
+            (0..3).filter(takes).collect()
+        };
+        assert_eq!(takers("a.v1", 1), [0, 1, 2]);
+        assert_eq!(takers("a.v1", 2), [1, 2]);
+        assert_eq!(takers("a.v1", 3), [2]);
+        assert_eq!(takers("a.v1", 11), [0, 1, 2], "any of them reports that the state is too new");
+        assert_eq!(takers("old.v1", 2), [0]);
     }
 
     /// An old member must get neither a new type nor a new version, and the new member must not get

@@ -403,8 +403,7 @@ impl Scheduler {
     /// Whether an event would pass all gates as soon as the earlier events of its key have succeeded.
     fn may_follow(&self, id: TrackedId, member: MemberIdx, has_permit: bool) -> bool {
         let tracked = self.get(id);
-        let restriction =
-            self.payload(id).and_then(|event| self.types.restriction(tracked.topic, event));
+        let restriction = self.restriction(id);
         if let Some(tenant) = self.table.key(tracked.key).tenant
             && self.is_limited(id)
             && !(has_permit && self.tenants.has_token(tenant, self.turn.mono_ms))

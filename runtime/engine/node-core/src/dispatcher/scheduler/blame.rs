@@ -107,7 +107,7 @@ impl Scheduler {
         let read = payload.map(|it| self.breaker_names.of_failure(event.topic, it));
         // A new leader that has not read the event yet cannot tell whether there is an outage.
         let Some(breaker) = read.or(known) else { return Blame::Unknown };
-        let restriction = payload.and_then(|it| self.types.restriction(tracked.topic, it));
+        let restriction = self.restriction(id);
         let purpose = if tracked.n_crashes() > 0 { Purpose::AfterCrash } else { Purpose::Retry };
         let blame = self.blame(member, Route { purpose, breaker, failed_at, restriction }, is_last);
         self.set_breaker(id, breaker);

@@ -239,7 +239,7 @@ impl Scheduler {
         let tracked = self.get(id);
         let place = self.table.key(tracked.key).place();
         place.is_some_and(|it| matches!(it.queue, Queue::Handler(_)))
-            && self.types.restriction(tracked.topic, event).is_none()
+            && self.restriction_with(id, event).is_none()
     }
 
     /// Evicts the payloads of a key that was blocked, if the cache is crowded. It keeps its payloads only if other keys

@@ -170,7 +170,7 @@ impl Scheduler {
         };
         // Retries have rounds of their own. In a queue with first attempts, they go first.
         let rank = turn.map_or(order, |turn| if kind == AttemptKind::First { turn } else { 0 });
-        let restriction = self.types.restriction(tracked.topic, event);
+        let restriction = self.restriction_with(id, event);
         // If the member and the leader crashed together, the uncommitted events would be handled
         // again. Another member must not have handled later events of the key by then.
         if found.has_uncommitted() {

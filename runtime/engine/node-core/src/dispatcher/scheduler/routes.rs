@@ -11,13 +11,14 @@
 //! | possible poison event | the healthiest members; among them, old processes, which are in no crash loop |
 
 use tidings_types::layout::acks::NextAttempt;
+use tidings_types::layout::records::Event;
 
 use super::Scheduler;
 use crate::dispatcher::events::key_table::{Purpose, Route};
 use crate::dispatcher::events::tracked_events::{KeyId, TrackedId};
 use crate::dispatcher::failures::event_history::FailedAt;
 use crate::dispatcher::failures::member_health::{Handlers, Health};
-use crate::dispatcher::members::event_types::MemberIdx;
+use crate::dispatcher::members::event_types::{MemberIdx, Restriction};
 
 /// How long a due retry waits for other members, before a healthy member where it has failed may take it.
 /// The other members may have far fewer workers.
@@ -49,6 +50,17 @@ impl Scheduler {
         self.candidates.extend(all);
     }
 
+    /// The versions of the service that may get an event. `None` if all may, or its payload is not in memory.
+    #[inline]
+    pub(super) fn restriction(&self, id: TrackedId) -> Option<Restriction> {
+        if self.types.may_restrict() { self.restriction_with(id, self.payload(id)?) } else { None }
+    }
+
+    pub(super) fn restriction_with(&self, id: TrackedId, event: &Event) -> Option<Restriction> {
+        let tracked = self.get(id);
+        self.types.restriction(tracked.topic, event, self.table.key(tracked.key).state_version)
+    }
+
     /// The route of an event with its payload. `None` if all members suit it.
     #[inline]
     pub(super) fn route(&self, id: TrackedId) -> Option<Route> {
@@ -71,12 +83,7 @@ impl Scheduler {
             }
             None => return None,
         };
-        Some(Route {
-            purpose,
-            breaker,
-            failed_at,
-            restriction: self.types.restriction(tracked.topic, event),
-        })
+        Some(Route { purpose, breaker, failed_at, restriction: self.restriction(id) })
     }
 
     /// Whether a member may take the first key of a route.
@@ -102,8 +109,7 @@ impl Scheduler {
 
     /// The members that may get an event which waits for its isolation.
     pub(crate) fn suitable_members(&self, id: TrackedId) -> Vec<MemberIdx> {
-        let topic = self.get(id).topic;
-        let restriction = self.payload(id).and_then(|event| self.types.restriction(topic, event));
+        let restriction = self.restriction(id);
         let members = self.candidates.iter().map(|candidate| candidate.member);
         members
             .filter(|&member| restriction.is_none_or(|it| self.types.is_accepted_by(it, member)))

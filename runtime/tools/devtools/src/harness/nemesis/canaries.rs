@@ -2,6 +2,7 @@
 
 use tidings::api::ForgetRequest;
 use tidings::api::routes::ForgetType;
+use tidings_checker::history::Impact;
 use tidings_client::ClientError;
 use tokio::time::{Instant, sleep};
 
@@ -13,7 +14,7 @@ impl Nemesis {
     pub(super) async fn start_canaries(&mut self) -> Result<String, NodeFailure> {
         let mut names = Vec::new();
         for canary in self.canaries() {
-            self.record_fault(Some(canary), "canary".to_owned(), None);
+            self.record_fault(Some(canary), "canary".to_owned(), Some(Impact::NewVersion));
             self.journal.deployed(canary);
             self.node(canary).should_run = true;
             names.push(self.name(canary));

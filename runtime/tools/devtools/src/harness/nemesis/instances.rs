@@ -4,6 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 
+use tidings_checker::history::Impact;
 use tidings_config::key::variable;
 use tidings_launcher::credentials;
 use tidings_launcher::deployment::create_topics;
@@ -130,7 +131,7 @@ impl Nemesis {
             return Ok(format!("{name}  gets the new version for its next start"));
         }
         let began = Instant::now();
-        self.fault(process, "deploy", None);
+        self.fault(process, "deploy", Some(Impact::NewVersion));
         self.stop(process).await?;
         self.journal.deployed(process);
         self.start_all().await?;
