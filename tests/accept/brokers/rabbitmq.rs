@@ -112,6 +112,7 @@ fn quick_pauses_keep_every_message_and_their_order() {
         &broker,
         &[
             "quorum = {'x-queue-type': 'quorum', 'x-delivery-limit': 6}",
+            "quorum['x-single-active-consumer'] = True",
             "channel.queue_declare('in', durable=True, arguments=quorum)",
             "for number in range(20_000): channel.basic_publish('', 'in', b'%d' % number)",
             // The broker drops what it has not stored when the connection ends.
