@@ -189,14 +189,41 @@ pub trait Plannable<S, A, M = Replying> {
     fn planned(self) -> PlannedHandler;
 }
 
-impl<S, F, Service, I: Input<S, C, R, M>, C, R, M> Plannable<S, (Service, I, &mut C), M> for F
+/// The last argument of the handler `F` without state. The other arguments are checked only if this one is right, so a
+/// forgotten context gives one error. Other crates can neither name nor implement this trait.
+#[diagnostic::on_unimplemented(
+    message = "the last argument of a handler must be its context, not `{Self}`",
+    label = "this method lacks `cx: &mut Cx`",
+    note = "a handler is `async fn name(&mut self, event: E, cx: &mut Cx) -> Handled`",
+    note = "or `async fn name(&mut self, state: &mut State, event: E, cx: &mut StateCx) -> Handled`"
+)]
+pub trait LastArgument<S, F, I, M> {
+    /// The [kind](Received::Kind) of the handler's event.
+    type Kind;
+
+    fn planned(handler: F) -> PlannedHandler;
+}
+
+impl<S, F, I: Input<S, C, R, M>, C, R, M> LastArgument<S, F, I, M> for &mut C
 where
     F: for<'a> Handler<'a, S, I, C, Reply = R>,
 {
     type Kind = I::Kind;
 
+    fn planned(handler: F) -> PlannedHandler {
+        I::planned(handler)
+    }
+}
+
+impl<S, F, Service, I, L, Fut, M> Plannable<S, (Service, I, L), M> for F
+where
+    F: FnOnce(Service, I, L) -> Fut,
+    L: LastArgument<S, F, I, M>,
+{
+    type Kind = L::Kind;
+
     fn planned(self) -> PlannedHandler {
-        I::planned(self)
+        L::planned(self)
     }
 }
 

@@ -144,7 +144,7 @@ fn wrong_signatures_get_readable_errors() {
     Case { arguments: "_: Placed", ..PLAIN }
         .fails_with(&["this is not a handler", "a handler is `async fn name("]);
     Case { arguments: "_: Placed, _: &Cx", ..PLAIN }
-        .fails_with(&["type mismatch in function arguments", "&mut"]);
+        .fails_with(&["must be its context, not `&", "cx: &mut Cx"]);
     Case { arguments: "_: String, _: &mut Cx", ..PLAIN }
         .fails_with(&["`String` is not an event", "add `#[derive(Event)]`"]);
     Case { arguments: "_: Batch<Placed>, _: &mut Cx", ..PLAIN }
@@ -276,4 +276,12 @@ fn only_events_can_be_emitted() {
         Case { arguments, body: "cx.emit(it);", plan: "plan", ..PLAIN }
             .fails_with(&["is not an event", "publish a `RawEvent`"]);
     }
+}
+
+#[test]
+fn a_stateful_handler_without_its_context_gets_one_short_error() {
+    let case = Case { traits: STATEFUL, arguments: "_: &mut u8, _: Placed", ..PLAIN };
+    case.fails_with(&["state: &mut State, event: E, cx: &mut StateCx"]);
+    let errors = errors(&LIBRARY, &case.source());
+    assert!(errors.lines().count() < 40, "{errors}");
 }
