@@ -1,7 +1,7 @@
 //! The option `key`: one field, or several fields in parentheses.
 
 use proc_macro2::{Span, TokenStream};
-use quote::{quote, quote_spanned};
+use quote::quote;
 use syn::parse::{Parse, ParseStream};
 use syn::punctuated::Punctuated;
 use syn::spanned::Spanned;
@@ -38,10 +38,9 @@ impl Parse for Key {
 }
 
 impl Key {
-    /// The body of `Event::key`. Each field has its own span, so that a missing `Display` is reported there.
-    pub(crate) fn expand(&self) -> TokenStream {
-        let fields: Vec<_> =
-            self.paths.iter().map(|path| quote_spanned!(path.span()=> &self.#path)).collect();
+    /// The body of `Event::key`. `field` borrows one field, with its span, so that a missing `Display` is reported there.
+    pub(crate) fn expand(&self, field: impl Fn(&KeyPath) -> TokenStream) -> TokenStream {
+        let fields: Vec<_> = self.paths.iter().map(field).collect();
         match fields.as_slice() {
             [only] => only.clone(),
             [first, later @ ..] => {

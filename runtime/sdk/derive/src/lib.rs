@@ -7,6 +7,8 @@ mod key;
 
 mod options;
 
+mod variants;
+
 mod expand;
 
 use proc_macro::TokenStream;
@@ -30,6 +32,20 @@ use syn::{DeriveInput, parse_macro_input};
 ///   `tidings::key::CompositeKey`.
 /// - `upgrades = Previous` (optional): handlers of this type also receive `Previous` events, and events of any type
 ///   that `Previous` upgrades. This type must implement `From<Previous>`.
+///
+/// In an enum, each variant can be an event type of its own. The enum then has all options but `type` and `upgrades`,
+/// and one handler gets all its variants. A variant has named fields, or one struct, and these are its payload.
+///
+/// ```text
+/// #[derive(Event, Serialize, Deserialize)]
+/// #[event(topic = "carts", key = cart, reply = Summary)]
+/// enum CartCommand {
+///     #[event(type = "cart.add_item.v1")]
+///     AddItem { cart: String, item: String },
+///     #[event(type = "cart.check_out.v1")]
+///     CheckOut { cart: String },
+/// }
+/// ```
 ///
 /// The payload is stored as JSON, so the type must implement `Serialize` and `Deserialize`. If it also implements
 /// `JsonSchema`, its schema is registered, and invalid events from other publishers are rejected.

@@ -1,12 +1,13 @@
 //! Parses and checks the options in `#[event(…)]`.
 
-use proc_macro2::Span;
+use proc_macro2::{Ident, Span};
 use syn::meta::ParseNestedMeta;
 use syn::parse::Parse;
 use syn::spanned::Spanned;
 use syn::{Data, DeriveInput, Error, Fields, LitStr, Member, Result, Type};
 
 use crate::key::{Key, KeyPath};
+use crate::variants::{self, Variant, has_typed_variants};
 
 const EXAMPLE: &str = "#[event(topic = \"users\", type = \"user.signed_up.v1\", key = user_id)]";
 const NAME_BYTES_MAX: usize = 128;
@@ -15,7 +16,10 @@ const TYPE_BYTES_MAX: usize = 255;
 /// The options of one event type.
 pub(crate) struct Options {
     pub(crate) topic: LitStr,
+    /// The wire name, or that of the first variant.
     pub(crate) event_type: LitStr,
+    /// Empty unless each variant has its own type.
+    pub(crate) variants: Vec<Variant>,
     /// The fields of the key; `None` if the events are unordered.
     pub(crate) key: Option<Key>,
     /// The previous version of the type.
@@ -90,9 +94,25 @@ impl Draft {
             None => problems.push(missing("`topic`")),
             Some(topic) => problems.extend(check_topic(topic).err()),
         }
-        match &self.event_type {
-            None => problems.push(missing("`type`")),
-            Some(event_type) => problems.extend(check_type(event_type).err()),
+        let mut variants = Vec::new();
+        if has_typed_variants(input) {
+            if let Some(event_type) = &self.event_type {
+                problems
+                    .push(Error::new(event_type.span(), "remove `type`: each variant has its own"));
+            }
+            if let Some(previous) = &self.upgrades {
+                let message = "remove `upgrades`: add a variant for each version of a type";
+                problems.push(Error::new(previous.span(), message));
+            }
+            match variants::parse(input, self.key.as_ref()) {
+                Ok(parsed) => variants = parsed,
+                Err(problem) => problems.push(problem),
+            }
+        } else {
+            match &self.event_type {
+                None => problems.push(missing("`type`")),
+                Some(event_type) => problems.extend(check_type(event_type).err()),
+            }
         }
         match (&self.key, self.unordered) {
             (None, None) => problems.push(Error::new(
@@ -103,19 +123,21 @@ impl Draft {
             (Some(key), Some(_)) => {
                 problems.push(Error::new(key.span, "`key` and `unordered` are mutually exclusive"));
             }
-            (Some(key), None) => {
+            (Some(key), None) if !has_typed_variants(input) => {
                 problems.extend(key.paths.iter().filter_map(|path| check_key(path, input).err()));
             }
-            (None, Some(_)) => {}
+            _ => {}
         }
         let all = problems.into_iter().reduce(|mut all, problem| {
             all.combine(problem);
             all
         });
-        match (all, self.topic, self.event_type) {
+        let event_type = variants.first().map(|first| first.event_type.clone()).or(self.event_type);
+        match (all, self.topic, event_type) {
             (None, Some(topic), Some(event_type)) => Ok(Options {
                 topic,
                 event_type,
+                variants,
                 key: self.key,
                 upgrades: self.upgrades,
                 reply: self.reply,
@@ -148,7 +170,7 @@ fn check_topic(topic: &LitStr) -> Result<()> {
     Err(Error::new(topic.span(), message))
 }
 
-fn check_type(event_type: &LitStr) -> Result<()> {
+pub(crate) fn check_type(event_type: &LitStr) -> Result<()> {
     let name = event_type.value();
     let version = name.rsplit_once(".v").filter(|(base, _)| !base.is_empty());
     let is_number =
@@ -166,12 +188,16 @@ fn check_type(event_type: &LitStr) -> Result<()> {
 
 fn check_key(key: &KeyPath, input: &DeriveInput) -> Result<()> {
     let Data::Struct(data) = &input.data else {
-        let message =
-            "only a struct can have a key; write `unordered`, or implement `Event` manually";
+        let message = "an enum with a key needs a type for each variant; move `type = \"…\"` to an `#[event(…)]` on each";
         return Err(Error::new(key.span(), message));
     };
+    check_field(key, &input.ident, &data.fields)
+}
+
+/// Checks that a struct or a variant has the field with which a key's path begins.
+pub(crate) fn check_field(key: &KeyPath, owner: &Ident, fields: &Fields) -> Result<()> {
     let Some(first) = key.first() else { return Ok(()) };
-    let members: Vec<Member> = data.fields.members().collect();
+    let members: Vec<Member> = fields.members().collect();
     if members.contains(first) {
         return Ok(());
     }
@@ -179,11 +205,11 @@ fn check_key(key: &KeyPath, input: &DeriveInput) -> Result<()> {
         Member::Named(name) => format!("`{name}`"),
         Member::Unnamed(index) => format!("`{}`", index.index),
     };
-    let message = match &data.fields {
-        Fields::Unit => format!("`{}` has no fields; write `unordered`", input.ident),
+    let message = match fields {
+        Fields::Unit => format!("`{owner}` has no fields; write `unordered`"),
         _ => {
             let names: Vec<_> = members.iter().map(name).collect();
-            format!("`{}` has no field {}; it has {}", input.ident, name(first), names.join(", "))
+            format!("`{owner}` has no field {}; it has {}", name(first), names.join(", "))
         }
     };
     Err(Error::new(first.span(), message))

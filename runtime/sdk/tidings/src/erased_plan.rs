@@ -210,11 +210,10 @@ impl ErasedPlan {
         if let Some(declared) = self.handlers.iter().find_map(|planned| planned.topic_of(kind)) {
             return HandlerMatch::OtherTopic(declared);
         }
-        let other_version = self
-            .handlers
-            .iter()
-            .find(|planned| kind_without_version(planned.kind()) == kind_without_version(kind));
+        let mut handled = self.handlers.iter().flat_map(|planned| &planned.versions);
+        let other_version = handled
+            .find(|version| kind_without_version(version.name) == kind_without_version(kind));
         other_version
-            .map_or(HandlerMatch::Unknown, |planned| HandlerMatch::OtherVersion(planned.kind()))
+            .map_or(HandlerMatch::Unknown, |version| HandlerMatch::OtherVersion(version.name))
     }
 }

@@ -64,9 +64,22 @@ pub trait Event: Sized + Send + Sync + 'static {
     /// types that it does not handle in any version. Such an event goes to another process instead, or waits, if
     /// another version of the service handles its type: see [`Plan::ignore`](crate::plan::Plan::ignore).
     const TYPE: &'static str;
+    /// The wire names that its values can have: [`TYPE`](Self::TYPE), followed by those of an enum's other variants.
+    const TYPES: &'static [&'static str] = &[Self::TYPE];
     /// The previous version, from `#[event(upgrades = Previous)]`. A handler of this type also receives events of that
     /// type, through [`upgrade`](Self::upgrade).
     const UPGRADES: Option<fn() -> EventType> = None;
+
+    /// The event type of this value, which in an enum depends on the variant.
+    fn type_of(&self) -> EventType {
+        EventType::of::<Self>()
+    }
+
+    /// The event type of the variant with this index.
+    #[doc(hidden)]
+    fn variant_type(_idx: u32) -> EventType {
+        EventType::of::<Self>()
+    }
 
     /// Ordering key. Events with equal keys are handled in the order in which they were published.
     /// An event with an empty key is unordered.
@@ -173,7 +186,7 @@ pub struct EventType {
     pub(crate) topic: &'static str,
     pub(crate) name: &'static str,
     pub(crate) schema: fn() -> Option<String>,
-    upgrades: Option<fn() -> Self>,
+    pub(crate) upgrades: Option<fn() -> Self>,
 }
 
 impl EventType {
@@ -221,7 +234,12 @@ impl<E: Event> Event for Option<E> {
     const IS_REQUEST: bool = E::IS_REQUEST;
     const TOPIC: &'static str = E::TOPIC;
     const TYPE: &'static str = E::TYPE;
+    const TYPES: &'static [&'static str] = E::TYPES;
     const UPGRADES: Option<fn() -> EventType> = E::UPGRADES;
+
+    fn type_of(&self) -> EventType {
+        self.as_ref().map_or_else(EventType::of::<E>, E::type_of)
+    }
 
     fn key(&self) -> impl Display {
         self.as_ref().map(|event| event.key().to_string()).unwrap_or_default()
@@ -281,6 +299,11 @@ impl<E: Event> Event for WithHeaders<E> {
     const IS_REQUEST: bool = E::IS_REQUEST;
     const TOPIC: &'static str = E::TOPIC;
     const TYPE: &'static str = E::TYPE;
+    const TYPES: &'static [&'static str] = E::TYPES;
+
+    fn type_of(&self) -> EventType {
+        self.event.type_of()
+    }
 
     fn key(&self) -> impl Display {
         self.event.key()
@@ -292,6 +315,10 @@ impl<E: Event> Event for WithHeaders<E> {
 
     fn decode(payload: &[u8]) -> Result<Self, DecodeError> {
         Ok(Self { event: E::decode(payload)?, headers: Vec::new() })
+    }
+
+    fn upgrade(event_type: &str, payload: &[u8]) -> Result<Self, DecodeError> {
+        Ok(Self { event: E::upgrade(event_type, payload)?, headers: Vec::new() })
     }
 
     fn schema() -> Option<String> {
@@ -321,6 +348,11 @@ impl<E: Event> Event for WithId<E> {
     const IS_REQUEST: bool = E::IS_REQUEST;
     const TOPIC: &'static str = E::TOPIC;
     const TYPE: &'static str = E::TYPE;
+    const TYPES: &'static [&'static str] = E::TYPES;
+
+    fn type_of(&self) -> EventType {
+        self.event.type_of()
+    }
 
     fn key(&self) -> impl Display {
         self.event.key()
@@ -332,6 +364,10 @@ impl<E: Event> Event for WithId<E> {
 
     fn decode(payload: &[u8]) -> Result<Self, DecodeError> {
         Ok(Self { event: E::decode(payload)?, id: String::new() })
+    }
+
+    fn upgrade(event_type: &str, payload: &[u8]) -> Result<Self, DecodeError> {
+        Ok(Self { event: E::upgrade(event_type, payload)?, id: String::new() })
     }
 
     fn schema() -> Option<String> {

@@ -132,6 +132,9 @@ pub mod any_event;
 pub mod tick;
 
 #[doc(hidden)]
+pub mod variant;
+
+#[doc(hidden)]
 pub mod schema_probe;
 
 pub mod failure;

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use crate::codec::EncodeError;
-use crate::event::{Event, EventType};
+use crate::event::{Event, EventType, decode_as};
 
 /// The parts of [`Event`] that a sender needs, as a trait object.
 pub(crate) trait Outgoing: Sync {
@@ -25,7 +25,7 @@ pub(crate) trait Outgoing: Sync {
 
 impl<E: Event> Outgoing for E {
     fn event_type(&self) -> EventType {
-        EventType::of::<E>()
+        self.type_of()
     }
 
     fn id(&self) -> Option<&str> {
@@ -45,7 +45,7 @@ impl<E: Event> Outgoing for E {
     }
 
     fn round_trip(&self, payload: &[u8], target: &mut Vec<u8>) -> Result<(), EncodeError> {
-        match E::decode(payload) {
+        match decode_as::<E>(self.type_of().name, payload) {
             Ok(copy) => copy.encode(target),
             Err(error) => Err(EncodeError::undecodable(error)),
         }

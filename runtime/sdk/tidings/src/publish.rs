@@ -211,7 +211,7 @@ impl Publisher {
     /// The same errors as [`submit`](Self::submit), and [`PublishError::Node`] if the buffer for in-flight events is
     /// full. The event is then not stored.
     pub async fn try_submit<E: Event>(&self, event: &E) -> Result<Receipt, PublishError> {
-        let topic = self.topic_of(&EventType::of::<E>()).await?;
+        let topic = self.topic_of(&event.type_of()).await?;
         let encoded = EncodedEvent::of(event)?;
         let time_ms = self.node.wall_ms();
         let id = self.id_or_new(event.chosen_id(), time_ms);
@@ -238,7 +238,7 @@ impl Publisher {
         time: SystemTime,
         event: &E,
     ) -> Result<Scheduled, PublishError> {
-        let topic = self.topic_of(&EventType::of::<E>()).await?;
+        let topic = self.topic_of(&event.type_of()).await?;
         let encoded = EncodedEvent::of(event)?;
         let time_ms = wall_ms(time);
         let id = self.id_or_new(event.chosen_id(), time_ms.max(self.wall_ms()));
@@ -289,6 +289,10 @@ impl Publisher {
         events: &[E],
     ) -> Result<Vec<Published>, PublishError> {
         let topic = self.topic_of(&EventType::of::<E>()).await?;
+        // The first event of a type registers its schema.
+        for event in events.iter().filter(|event| event.type_of().name != E::TYPE) {
+            self.topic_of(&event.type_of()).await?;
+        }
         let time_ms = self.node.wall_ms();
         let mut encoded_events = Vec::with_capacity(events.len());
         let mut ids = Vec::with_capacity(events.len());

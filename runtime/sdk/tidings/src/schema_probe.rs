@@ -9,11 +9,20 @@ use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 
 use crate::event::Event;
+use crate::variant::Variant;
 
 #[derive(Debug)]
 pub struct Probe<E>(PhantomData<E>);
 
 impl<E> Probe<E> {
+    pub const NEW: Self = Self(PhantomData);
+}
+
+/// The same for one variant of an enum.
+#[derive(Debug)]
+pub struct VariantProbe<E, const IDX: u32>(PhantomData<E>);
+
+impl<E, const IDX: u32> VariantProbe<E, IDX> {
     pub const NEW: Self = Self(PhantomData);
 }
 
@@ -27,6 +36,12 @@ impl<E: Event + JsonSchema + DeserializeOwned> WithSchema for Probe<E> {
     }
 }
 
+impl<E: Event + JsonSchema + DeserializeOwned, const IDX: u32> WithSchema for VariantProbe<E, IDX> {
+    fn schema(&self) -> Option<String> {
+        Some(tidings_schema::schema_of::<Variant<E, IDX>>(|variant| variant.0.key().to_string()))
+    }
+}
+
 pub trait WithoutSchema {
     fn schema(&self) -> Option<String> {
         None
@@ -34,3 +49,5 @@ pub trait WithoutSchema {
 }
 
 impl<E> WithoutSchema for &Probe<E> {}
+
+impl<E, const IDX: u32> WithoutSchema for &VariantProbe<E, IDX> {}

@@ -114,7 +114,7 @@ impl Emitted {
             let (group, topic) = address_of(group, R::TOPIC)?;
             let call = asking_call(cause, context);
             for request in requests {
-                let id = emitted.request_id(EventType::of::<R>(), cause, context);
+                let id = emitted.request_id(request.type_of(), cause, context);
                 emitted.push_request(&request, None, &id, &group, &topic, &call)?;
             }
             Ok(())

@@ -39,7 +39,7 @@ impl Publisher {
     /// The same errors as [`publish`](Self::publish) for an event that cannot be encoded, exceeds a limit, or renames
     /// a field.
     pub async fn outbox_row<E: Event>(&self, event: &E) -> Result<OutboxRow, PublishError> {
-        self.announce(EventType::of::<E>()).await?;
+        self.announce(event.type_of()).await?;
         let encoded = EncodedEvent::of(event)?;
         let time_ms = self.wall_ms();
         let id = self.id_or_new(event.chosen_id(), time_ms);

@@ -31,7 +31,7 @@ use tidings_types::seam::millis;
 use tokio::time::{Instant, sleep};
 
 use crate::context::SERVICES_DIR;
-use crate::event::Event;
+use crate::event::{Event, decode_as};
 use crate::publish::{Published, Publisher, Request};
 use crate::service::Service;
 use crate::state::Stateful;
@@ -322,8 +322,8 @@ impl TestNode {
             };
             let Some((last, _)) = page.last() else { return events };
             from = last.next();
-            let of_type = page.iter().filter(|(_, event)| event.kind() == E::TYPE);
-            let decoded = of_type.map(|(_, event)| E::decode(event.payload()));
+            let of_type = page.iter().filter(|(_, event)| E::TYPES.contains(&event.kind()));
+            let decoded = of_type.map(|(_, event)| decode_as::<E>(event.kind(), event.payload()));
             events.extend(decoded.map(|event| event.expect("stored events can be decoded")));
         }
     }

@@ -52,19 +52,26 @@ pub fn check_consumer_schema<E: Event>(dir: impl AsRef<Path>) {
 }
 
 fn check<E: Event>(dir: &Path, is_published: bool) -> Result<(), String> {
-    let path = dir.join(file_name(E::TYPE, "json"));
-    let new = document(EventType::of::<E>())?;
-    let versions: Vec<_> = EventType::of::<E>().versions().take(100).map(|it| it.name).collect();
-    for version in &versions {
-        decode_all::<E>(&dir.join(file_name(version, "jsonl")), &versions)?;
+    let versions: Vec<_> = EventType::of::<E>().versions().take(100).collect();
+    let names: Vec<_> = versions.iter().map(|version| version.name).collect();
+    for name in &names {
+        decode_all::<E>(&dir.join(file_name(name, "jsonl")), &names)?;
     }
+    let mut own = versions.into_iter().filter(|version| E::TYPES.contains(&version.name));
+    own.try_for_each(|event_type| check_type(event_type, dir, is_published))
+}
+
+fn check_type(event_type: EventType, dir: &Path, is_published: bool) -> Result<(), String> {
+    let name = event_type.name;
+    let path = dir.join(file_name(name, "json"));
+    let new = document(event_type)?;
     let old = read(&path)?.map(|text| serde_json::from_str::<Value>(&text)).transpose();
     let old = old.map_err(|error| format!("{}: {error}", path.display()))?;
     let problems = old.as_ref().map_or(Ok(Vec::new()), |old| compare(old, &new, is_published))?;
     if !problems.is_empty() {
-        return Err(unsafe_change(E::TYPE, &problems.join("\n  "), &path.display().to_string()));
+        return Err(unsafe_change(name, &problems.join("\n  "), &path.display().to_string()));
     }
-    let earlier_path = dir.join("earlier").join(file_name(E::TYPE, "jsonl"));
+    let earlier_path = dir.join("earlier").join(file_name(name, "jsonl"));
     let earlier = read(&earlier_path)?.unwrap_or_default();
     let reader = parse(&new)?;
     for (number, line) in numbered_lines(&earlier) {
@@ -73,7 +80,7 @@ fn check<E: Event>(dir: &Path, is_published: bool) -> Result<(), String> {
         let answer = can_read_transitively(&reader, &writer);
         if answer != Compatibility::Compatible {
             let problem = format!("new code reads earlier events: {answer}");
-            return Err(unsafe_change(E::TYPE, &problem, &place));
+            return Err(unsafe_change(name, &problem, &place));
         }
     }
     if old.as_ref() == Some(&new) {

@@ -26,7 +26,7 @@ use tidings_types::name::CredentialName;
 use tidings_types::seam::millis;
 use tokio::time::sleep;
 
-use crate::event::Event;
+use crate::event::{Event, decode_as};
 use crate::publish::{Published, Publisher, Request};
 use crate::service::Service;
 use crate::state::Stateful;
@@ -258,8 +258,9 @@ impl TestServer {
             };
             let Some(last) = page.last() else { return events };
             from = last.offset + 1;
-            for event in page.iter().filter(|event| event.kind == E::TYPE) {
-                events.push(E::decode(&event.payload()).expect("stored events can be decoded"));
+            for event in page.iter().filter(|event| E::TYPES.contains(&event.kind.as_str())) {
+                let decoded = decode_as::<E>(&event.kind, &event.payload());
+                events.push(decoded.expect("stored events can be decoded"));
             }
         }
     }

@@ -3,6 +3,7 @@
 mod blocking;
 mod broadcasts;
 mod databases;
+mod enums;
 mod headers;
 mod hooks;
 mod lifecycle;
