@@ -15,7 +15,7 @@ pub use tidings_types::priority::Priority;
 use tidings_types::timer::EXPIRY_TYPE;
 use tidings_types::workflow::DeclaredWorkflow;
 
-/// A state version above 1 travels as an ignored type: this prefix and the number. So processes of all releases can
+/// The state version travels as an ignored type: this prefix and the number. So processes of all releases can
 /// exchange declarations.
 const STATE_VERSION_PREFIX: &str = "tidings.state.v";
 
@@ -112,19 +112,19 @@ impl Declaration {
         self.handled.as_ref().is_some_and(|it| !it.with_type(Some(EXPIRY_TYPE)).is_empty())
     }
 
-    /// Adds the newest version of keyed state that the service can read.
+    /// Adds the newest version of keyed state that the service can read, if that is known.
     #[must_use]
-    pub fn with_state_version(mut self, version: u32) -> Self {
-        if version > 1 {
+    pub fn with_state_version(mut self, version: Option<u32>) -> Self {
+        if let Some(version) = version {
             let marker = EventFilter::of_type(&format!("{STATE_VERSION_PREFIX}{version}"));
             self.ignored = self.ignored.iter().cloned().chain([marker]).collect();
         }
         self
     }
 
-    /// The newest version of keyed state that the service can read. It is 1 if its library does not tell.
-    pub fn state_version(&self) -> u32 {
-        self.ignored.iter().find_map(state_version_in).unwrap_or(1)
+    /// The newest version of keyed state that the service can read. `None` if its library does not tell.
+    pub fn state_version(&self) -> Option<u32> {
+        self.ignored.iter().find_map(state_version_in)
     }
 
     /// The events that the service's author has listed as ignored.

@@ -5,9 +5,11 @@
 
 mod key;
 
-mod options;
+mod checks;
 
 mod variants;
+
+mod options;
 
 mod expand;
 

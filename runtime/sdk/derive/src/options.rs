@@ -1,17 +1,16 @@
 //! Parses and checks the options in `#[event(…)]`.
 
-use proc_macro2::{Ident, Span};
+use proc_macro2::Span;
 use syn::meta::ParseNestedMeta;
 use syn::parse::Parse;
 use syn::spanned::Spanned;
-use syn::{Data, DeriveInput, Error, Fields, LitStr, Member, Result, Type};
+use syn::{Data, DeriveInput, Error, LitStr, Result, Type};
 
+use crate::checks::{check_field, check_topic, check_type};
 use crate::key::{Key, KeyPath};
 use crate::variants::{self, Variant, has_typed_variants};
 
 const EXAMPLE: &str = "#[event(topic = \"users\", type = \"user.signed_up.v1\", key = user_id)]";
-const NAME_BYTES_MAX: usize = 128;
-const TYPE_BYTES_MAX: usize = 255;
 
 /// The options of one event type.
 pub(crate) struct Options {
@@ -158,34 +157,6 @@ fn once<T>(meta: &ParseNestedMeta<'_>, slot: &mut Option<T>, value: T) -> Result
     }
 }
 
-fn check_topic(topic: &LitStr) -> Result<()> {
-    let name = topic.value();
-    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._-".contains(c);
-    let has_tokens = name.split('.').all(|token| !token.is_empty());
-    if name.len() <= NAME_BYTES_MAX && has_tokens && name.chars().all(is_allowed) {
-        return Ok(());
-    }
-    let message = "invalid topic: use 1 to 128 characters of a-z, 0-9, '.', '_' and '-', without \
-                   empty parts between dots";
-    Err(Error::new(topic.span(), message))
-}
-
-pub(crate) fn check_type(event_type: &LitStr) -> Result<()> {
-    let name = event_type.value();
-    let version = name.rsplit_once(".v").filter(|(base, _)| !base.is_empty());
-    let is_number =
-        |digits: &str| !digits.is_empty() && digits.bytes().all(|digit| digit.is_ascii_digit());
-    if !version.is_some_and(|(_, digits)| is_number(digits)) {
-        let message = format!("a type name must end in its version: \"{name}.v1\"");
-        return Err(Error::new(event_type.span(), message));
-    }
-    if name.len() <= TYPE_BYTES_MAX && name.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Ok(());
-    }
-    let message = "invalid type name: use 1 to 255 printable ASCII characters without spaces";
-    Err(Error::new(event_type.span(), message))
-}
-
 fn check_key(key: &KeyPath, input: &DeriveInput) -> Result<()> {
     let Data::Struct(data) = &input.data else {
         let message = "an enum with a key needs a type for each variant; move `type = \"…\"` to an `#[event(…)]` on each";
@@ -194,29 +165,10 @@ fn check_key(key: &KeyPath, input: &DeriveInput) -> Result<()> {
     check_field(key, &input.ident, &data.fields)
 }
 
-/// Checks that a struct or a variant has the field with which a key's path begins.
-pub(crate) fn check_field(key: &KeyPath, owner: &Ident, fields: &Fields) -> Result<()> {
-    let Some(first) = key.first() else { return Ok(()) };
-    let members: Vec<Member> = fields.members().collect();
-    if members.contains(first) {
-        return Ok(());
-    }
-    let name = |member: &Member| match member {
-        Member::Named(name) => format!("`{name}`"),
-        Member::Unnamed(index) => format!("`{}`", index.index),
-    };
-    let message = match fields {
-        Fields::Unit => format!("`{owner}` has no fields; write `unordered`"),
-        _ => {
-            let names: Vec<_> = members.iter().map(name).collect();
-            format!("`{owner}` has no field {}; it has {}", name(first), names.join(", "))
-        }
-    };
-    Err(Error::new(first.span(), message))
-}
-
 #[cfg(test)]
 mod tests {
+    use syn::parse_quote;
+
     use super::*;
 
     #[test]
@@ -227,5 +179,80 @@ mod tests {
         };
         let error = Options::of(&input).err().map(|error| error.to_string()).unwrap_or_default();
         assert!(error.starts_with("remove `codec`: derived events are always JSON"), "{error}");
+    }
+
+    #[test]
+    fn mistakes_in_an_enum_are_named() {
+        let cases: [(DeriveInput, &str); 6] = [
+            (
+                parse_quote!(
+                    enum C {
+                        #[event(type = "a.v1")]
+                        A {
+                            id: u8,
+                        },
+                        B {
+                            id: u8,
+                        },
+                    }
+                ),
+                "each variant needs its own type",
+            ),
+            (
+                parse_quote!(
+                    enum C {
+                        #[event(type = "a.v1")]
+                        A { id: u8 },
+                        #[event(type = "a.v1")]
+                        B { id: u8 },
+                    }
+                ),
+                "an earlier variant",
+            ),
+            (
+                parse_quote!(
+                    enum C {
+                        #[event(type = "a.v1")]
+                        A { name: u8 },
+                    }
+                ),
+                "`A` has no field `id`",
+            ),
+            (
+                parse_quote!(
+                    enum C {
+                        #[event(type = "a.v1")]
+                        A,
+                    }
+                ),
+                "a variant needs named fields",
+            ),
+            (
+                parse_quote!(
+                    #[serde(tag = "t")]
+                    enum C {
+                        #[event(type = "a.v1")]
+                        A { id: u8 },
+                    }
+                ),
+                "remove `tag`",
+            ),
+            (
+                parse_quote!(
+                    #[event(type = "c.v1")]
+                    enum C {
+                        #[event(type = "a.v1")]
+                        A { id: u8 },
+                    }
+                ),
+                "remove `type`",
+            ),
+        ];
+        for (mut input, expected) in cases {
+            input.attrs.push(parse_quote!(#[event(topic = "carts", key = id)]));
+            let error =
+                Options::of(&input).err().map(|error| error.to_string()).unwrap_or_default();
+            assert!(error.starts_with(expected), "{error}");
+        }
     }
 }

@@ -5,13 +5,22 @@ use quote::{quote, quote_spanned};
 use syn::spanned::Spanned;
 use syn::{Attribute, Data, DeriveInput, Error, Fields, LitStr, Member, Meta, Result};
 
+use crate::checks::{check_field, check_type};
 use crate::key::{Key, KeyPath};
-use crate::options::{check_field, check_type};
 
 const EXAMPLE: &str = "#[event(type = \"cart.add_item.v1\")]";
-/// With these options of serde, a variant's JSON is not just its fields under its name.
-const TAGGING_OPTIONS: [&str; 6] =
-    ["tag", "untagged", "skip", "skip_deserializing", "skip_serializing", "other"];
+/// With these options of serde and schemars, a variant is not just its fields under its name, or has another index.
+const TAGGING_OPTIONS: [&str; 9] = [
+    "tag",
+    "untagged",
+    "skip",
+    "skip_deserializing",
+    "skip_serializing",
+    "other",
+    "from",
+    "try_from",
+    "into",
+];
 
 /// One variant, with its wire name.
 pub(crate) struct Variant {
@@ -85,8 +94,11 @@ fn type_of(variant: &syn::Variant) -> Result<LitStr> {
 }
 
 fn check_tagging(attributes: &[Attribute]) -> Result<()> {
-    for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident("serde")) {
+    for attribute in attributes {
         let Meta::List(options) = &attribute.meta else { continue };
+        if !options.path.is_ident("serde") && !options.path.is_ident("schemars") {
+            continue;
+        }
         for token in options.tokens.clone() {
             if let TokenTree::Ident(option) = token
                 && TAGGING_OPTIONS.iter().any(|name| option == name)
@@ -202,86 +214,4 @@ fn key_arm(variant: &Variant, key: Option<&Key>) -> TokenStream {
         (quote!((#content)), key.expand(|path| quote_spanned!(path.span()=> &#content.#path)))
     };
     quote!(Self::#name #pattern => ::std::string::ToString::to_string(&#value))
-}
-
-#[cfg(test)]
-mod tests {
-    use syn::parse_quote;
-
-    use crate::options::Options;
-
-    #[test]
-    fn mistakes_are_named() {
-        let cases: [(syn::DeriveInput, &str); 6] = [
-            (
-                parse_quote!(
-                    enum C {
-                        #[event(type = "a.v1")]
-                        A {
-                            id: u8,
-                        },
-                        B {
-                            id: u8,
-                        },
-                    }
-                ),
-                "each variant needs its own type",
-            ),
-            (
-                parse_quote!(
-                    enum C {
-                        #[event(type = "a.v1")]
-                        A { id: u8 },
-                        #[event(type = "a.v1")]
-                        B { id: u8 },
-                    }
-                ),
-                "an earlier variant",
-            ),
-            (
-                parse_quote!(
-                    enum C {
-                        #[event(type = "a.v1")]
-                        A { name: u8 },
-                    }
-                ),
-                "`A` has no field `id`",
-            ),
-            (
-                parse_quote!(
-                    enum C {
-                        #[event(type = "a.v1")]
-                        A,
-                    }
-                ),
-                "a variant needs named fields",
-            ),
-            (
-                parse_quote!(
-                    #[serde(tag = "t")]
-                    enum C {
-                        #[event(type = "a.v1")]
-                        A { id: u8 },
-                    }
-                ),
-                "remove `tag`",
-            ),
-            (
-                parse_quote!(
-                    #[event(type = "c.v1")]
-                    enum C {
-                        #[event(type = "a.v1")]
-                        A { id: u8 },
-                    }
-                ),
-                "remove `type`",
-            ),
-        ];
-        for (mut input, expected) in cases {
-            input.attrs.push(parse_quote!(#[event(topic = "carts", key = id)]));
-            let error =
-                Options::of(&input).err().map(|error| error.to_string()).unwrap_or_default();
-            assert!(error.starts_with(expected), "{error}");
-        }
-    }
 }

@@ -161,9 +161,7 @@ impl ErasedPlan {
             cancellable: cancellable.flat_map(PlannedHandler::types).filter_map(filter).collect(),
             workflows: self.workflows.iter().flat_map(PlannedWorkflow::declared).collect(),
         }
-        .with_state_version(
-            self.handlers.iter().find_map(PlannedHandler::state_version).unwrap_or(1),
-        )
+        .with_state_version(self.handlers.iter().find_map(PlannedHandler::state_version))
     }
 
     /// The handler that takes a type from a topic, with its index.

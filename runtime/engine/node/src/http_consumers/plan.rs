@@ -114,7 +114,7 @@ impl Plan {
             cancellable: cancellable.flat_map(PlannedHandler::filters).collect(),
             workflows: self.workflows.clone(),
         }
-        .with_state_version(self.state_version.unwrap_or(1))
+        .with_state_version(self.state_version)
     }
 
     /// The filters of the handlers with this priority.

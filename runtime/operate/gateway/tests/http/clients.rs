@@ -253,11 +253,25 @@ fn the_state_of_a_newer_version_waits_for_that_version() {
         [1, 2].map(|it| Client::new(&node, &format!("v{it}"), json!({"state_version": it})));
     publish(&node, &["ann", "ann"]);
     new.report_all(&new.lease(), &json!({"outcome": "ack", "state": "new"}));
+    assert_eq!(old.ask()["events"], json!([]));
+    let lease = new.lease();
+    assert_eq!(column(&lease, "state"), json!([{"version": 2, "value": "new"}]));
+    assert_eq!(column(&lease, "attempt"), json!([1]));
+    new.report_all(&lease, &json!({"outcome": "ack"}));
+
+    let newer = r#"{"state": "newer", "version": 3}"#;
+    let set = node.ask(
+        "PUT",
+        "/v1/services/mail/state?key=bob",
+        "content-type: application/json\r\n",
+        newer,
+    );
+    assert_eq!(set.status, 200);
+    publish(&node, &["bob"]);
     wait_for(&node, "/v1/services/mail", |group| {
         assert_eq!(old.ask()["events"], json!([]));
         group.to_string().contains("only supports version 1")
     });
-    assert_eq!(column(&new.lease(), "state"), json!([{"version": 2, "value": "new"}]));
 }
 
 #[test]

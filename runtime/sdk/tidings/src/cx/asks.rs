@@ -49,7 +49,9 @@ impl StateCx {
         timeout: Duration,
     ) -> Ask<'_> {
         let cx = &mut self.cx;
-        cx.emitted.begin_ask::<R>(timeout, &cx.metadata, &cx.context);
+        let mut requests = requests.into_iter().peekable();
+        let first_type = requests.peek().map_or(R::TYPE, |first| first.type_of().name);
+        cx.emitted.begin_ask::<R>(first_type, timeout, &cx.metadata, &cx.context);
         Ask { cx }.and_all(service, requests)
     }
 }

@@ -24,23 +24,24 @@ use crate::outgoing::Outgoing;
 use crate::publish::{EncodedEvent, Publisher, Request};
 
 impl Emitted {
-    /// Begins an ask whose first request has the type `R`.
+    /// Begins an ask whose first request is an `R` with this wire name.
     ///
     /// After a problem, this method and those that continue the ask do nothing, because the call has failed.
     pub(crate) fn begin_ask<R: Request>(
         &mut self,
+        first_type: &'static str,
         timeout: Duration,
         cause: &Metadata,
         context: &ServiceContext,
     ) {
-        self.try_asking(R::TYPE, |emitted| {
-            if context.handler_of_answers(R::TYPE).is_none() {
+        self.try_asking(first_type, |emitted| {
+            if context.handler_of_answers(first_type).is_none() {
                 let request = type_name::<R>();
                 return Err(format!(
                     "the plan has no handler for the answers; add a method that takes `Answers<{request}>` with `plan.on`"
                 ));
             }
-            emitted.begin(R::TYPE, timeout, cause, context)
+            emitted.begin(first_type, timeout, cause, context)
         });
     }
 

@@ -29,8 +29,6 @@ use crate::violation::Invariant;
 
 /// Crashes during one event after which it is dead-lettered.
 const CONVICTED_BY: usize = 3;
-/// More attempts than any event has. Sums with it don't overflow.
-const UNLIMITED: u32 = u32::MAX / 4;
 /// Different events that must fail before a circuit breaker opens.
 const BREAKER_EVENTS: usize = 5;
 
@@ -133,7 +131,8 @@ fn wrong(
     let Some(before) = facts.chain(handling.prev).next() else {
         // A batch that is cut off also costs an attempt of events whose handler had not started.
         let first_max = if facts.run.is_some_and(|run| run.has_batches) { 2 } else { 1 };
-        return (attempt == 0 || attempt > first_max && attempt > first_max + n_hidden(published))
+        let is_late = attempt > first_max && attempt > first_max + n_hidden(published);
+        return (attempt == 0 || (is_late && !has_deploy_with_fault(facts, handling.line)))
             .then_some("the first is 1");
     };
     if attempt > before.attempt {
@@ -153,7 +152,8 @@ fn wrong(
             (false, _) => {
                 let is_counted = |earlier: &&Handling| has_failed(facts, earlier, handling.line);
                 let n_counted = facts.chain(handling.prev).filter(is_counted).count();
-                (attempt > n_counted as u32 + n_hidden(published) + 1)
+                let has_skipped = attempt > n_counted as u32 + n_hidden(published) + 1;
+                (has_skipped && !has_deploy_with_fault(facts, handling.line))
                     .then_some("it skips a number")
             }
             (true, false) => (n_hidden(before.line) == 0)
@@ -177,9 +177,6 @@ fn wrong(
 /// If a client has this handling, any fault can have let a lease expire, which counts as a crash.
 fn n_hidden_attempts(facts: &Facts<'_>, handling: Option<&Handling>, lines: Range<usize>) -> u32 {
     let Some(first) = facts.run.and_then(|run| run.first_instance) else { return 0 };
-    if has_deploy_with_fault(facts, lines.end) {
-        return UNLIMITED;
-    }
     let ends = facts.cuts.down.range(first..).flat_map(|(_, lines)| lines);
     let is_of_client = handling.is_some_and(|handling| facts.is_client(handling.node));
     let crashes = ends.chain(facts.faults.iter().take_while(|_| is_of_client));

@@ -141,7 +141,8 @@ impl EventTypes {
     ) -> Option<Restriction> {
         if state_version > 1 {
             let can_handle = |version: &Declaration| {
-                version.state_version() >= state_version && version.handles(topic, kind)
+                version.state_version().is_none_or(|known| known >= state_version)
+                    && version.handles(topic, kind)
             };
             let readers = self.restrict_to(can_handle)?;
             if readers.versions != 0 {
@@ -271,20 +272,27 @@ mod tests {
 
     #[test]
     fn a_migrated_key_goes_to_the_members_that_can_read_it() {
-        let members = [("t/a.v1 t/old.v1", 1), ("t/a.v1", 2), ("t/a.v1", 10)];
+        let members = [
+            ("t/a.v1 t/old.v1", Some(1)),
+            ("t/a.v1", Some(2)),
+            ("t/a.v1", Some(10)),
+            ("t/b.v1", None),
+            ("t/b.v1", Some(2)),
+        ];
         let types = group("", &members.map(|(kinds, n)| version(kinds, "").with_state_version(n)));
         let takers = |kind, state_version| -> Vec<MemberIdx> {
             let restriction = types.find_restriction_with_state("t", kind, state_version);
             let takes = |&member: &MemberIdx| {
                 restriction.is_none_or(|restriction| types.is_accepted_by(restriction, member))
             };
-            (0..3).filter(takes).collect()
+            (0..5).filter(takes).collect()
         };
         assert_eq!(takers("a.v1", 1), [0, 1, 2]);
         assert_eq!(takers("a.v1", 2), [1, 2]);
         assert_eq!(takers("a.v1", 3), [2]);
         assert_eq!(takers("a.v1", 11), [0, 1, 2], "any of them reports that the state is too new");
         assert_eq!(takers("old.v1", 2), [0]);
+        assert_eq!(takers("b.v1", 2), [3, 4], "an older library may read any version");
     }
 
     /// An old member must get neither a new type nor a new version, and the new member must not get
