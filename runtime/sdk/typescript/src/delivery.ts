@@ -377,8 +377,8 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
 
   setTimerAt(name: string, time: Date): void {
     this.#checkTimerHandler(name);
-    const timeMs = time.getTime();
-    if (Number.isNaN(timeMs)) throw new RangeError(`the timer "${name}" has an invalid date`);
+    const timeMs = time instanceof Date ? time.getTime() : NaN;
+    if (Number.isNaN(timeMs)) throw new RangeError(`the timer "${name}" needs a valid Date`);
     const effects = this.#clearTimer(name);
     effects.timers_at = { ...effects.timers_at, [name]: Math.max(timeMs, 0) };
   }

@@ -309,6 +309,14 @@ test("a plan that contradicts itself is refused", () => {
   assert.throws(() => timers.plan.seal(), /the same retry/);
 });
 
+test("a deadline replaces a timer, and needs a date", () => {
+  const cx = testCx({ state: 1 });
+  cx.setTimer("close", "1s");
+  cx.setTimerAt("close", new Date(7));
+  assert.deepEqual([cx.timers, cx.timersAt], [{}, { close: new Date(7) }]);
+  assert.throws(() => cx.setTimerAt("close", 7 as never), /"close" needs a valid Date/);
+});
+
 test("a test context shows the effects of a handler", () => {
   const cx = testCx({ state: 1, headers: { Tenant: "acme" } });
   cx.emit(Noted, cx.header("tenant")!);

@@ -71,6 +71,8 @@ Db = TypeVar("Db", default=Any, covariant=True)
 
 SERVICE_NAME = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*")
 
+# The end of the year 9999.
+_TIME_MS_MAX = 253_402_300_799_999
 _TIMER_NAME_BYTES_MAX = 128
 _TICKET_SERVICES_MAX = 8
 _SERVICE_NAME_BYTES_MAX = 128
@@ -623,7 +625,9 @@ class Cx(Generic[State, Db]):
 
     def set_timer_at(self, name: str, time: datetime) -> None:
         """Like `set_timer`, for a timezone-aware time. If that has passed, it is due at once."""
-        time_ms = max(0, ceil(due_time(time).timestamp() * 1000))
+        if not isinstance(time, datetime):
+            raise TypeError(f"the timer {name!r} needs a datetime, not {time!r}")
+        time_ms = min(max(0, ceil(due_time(time).timestamp() * 1000)), _TIME_MS_MAX)
         ack = self._clear_timer(name, is_set=True)
         ack.timers_at = (ack.timers_at or {}) | {name: time_ms}
 
