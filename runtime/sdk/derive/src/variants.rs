@@ -62,8 +62,8 @@ pub(crate) fn parse(input: &DeriveInput, key: Option<&Key>) -> Result<Vec<Varian
                 return Err(Error::new(variant.ident.span(), message));
             }
         }
-        let (name, fields) = (variant.ident.clone(), variant.fields.clone());
-        variants.push(Variant { name, event_type, fields });
+        let name = variant.ident.clone();
+        variants.push(Variant { name, event_type, fields: variant.fields.clone() });
     }
     Ok(variants)
 }
