@@ -534,7 +534,8 @@ async def test_outages_make_no_dead_letters_and_name_their_causes(
     ]:
         await node.advance(seconds=5, timeout=120)
         await wait_for_cause(cause, list(sources))
-        server.run(change)
+        # The change waits for the handlers' transactions, which need this event loop.
+        await asyncio.to_thread(server.run, change)
     server.run("insert into tidings.relay (name) values ('tidings-serve-test')")
     await node.advance(minutes=1)
     assert server.effects() == {service: ["first"] for service in sources}
