@@ -620,20 +620,21 @@ class Cx(Generic[State, Db]):
 
     def set_timer(self, name: str, delay: Duration) -> None:
         """Sets or replaces one of this key's timers. A key can have 16, including its expiry."""
-        ack = self._clear_timer(name, is_set=True)
-        ack.timers = (ack.timers or {}) | {name: millis(delay)}
+        delay_ms = millis(delay)
+        ack = self._clear_timer(name, needs_handler=True)
+        ack.timers = (ack.timers or {}) | {name: delay_ms}
 
     def set_timer_at(self, name: str, time: datetime) -> None:
         """Like `set_timer`, for a timezone-aware time. If that has passed, it is due at once."""
         if not isinstance(time, datetime):
             raise TypeError(f"the timer {name!r} needs a datetime, not {time!r}")
         time_ms = min(max(0, ceil(due_time(time).timestamp() * 1000)), _TIME_MS_MAX)
-        ack = self._clear_timer(name, is_set=True)
+        ack = self._clear_timer(name, needs_handler=True)
         ack.timers_at = (ack.timers_at or {}) | {name: time_ms}
 
     def cancel_timer(self, name: str) -> None:
         """Cancels one of this key's timers, even if it is already due."""
-        ack = self._clear_timer(name, is_set=False)
+        ack = self._clear_timer(name, needs_handler=False)
         ack.cancel_timers = [*(ack.cancel_timers or ()), name]
 
     def expire_in(self, delay: Duration) -> None:
@@ -688,7 +689,7 @@ class Cx(Generic[State, Db]):
     def _cancel_blocking(self, service: str | ServiceRef, request: Cancellation) -> Cancelled:
         return self.blocking_client._cancel(service, request)
 
-    def _clear_timer(self, name: str, *, is_set: bool) -> Outcome:
+    def _clear_timer(self, name: str, *, needs_handler: bool) -> Outcome:
         """Checks a timer's name, and returns the ack without earlier changes to that timer."""
         ack = self._stateful_ack("changes a timer")
         if not 1 <= len(name.encode()) <= _TIMER_NAME_BYTES_MAX:
@@ -697,7 +698,7 @@ class Cx(Generic[State, Db]):
             raise Unstorable(
                 f"rename the timer {name!r}: the prefix {RESERVED_PREFIX!r} is reserved"
             )
-        if is_set and not self._scope.handles_timer(name):
+        if needs_handler and not self._scope.handles_timer(name):
             raise Unstorable(f"{self.service} has no handler for the timer {name!r}")
         for timers in (ack.timers, ack.timers_at):
             if timers:
