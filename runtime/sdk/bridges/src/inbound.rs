@@ -162,16 +162,25 @@ async fn copy<R: Reader>(
             *backoff = Backoff::new();
         }
     }
-    // A pause returns the messages that the broker has sent ahead. Those that have returned most often come first.
-    while R::COUNTS_RETURNS
-        && let Ok(read) = timeout_at(last_read + NEXT_MESSAGE_WITHIN, reader.read()).await
-    {
+    if R::COUNTS_RETURNS {
+        drain_returned(&mut reader, &mut publishing, &mut decoder, last_read).await?;
+    }
+    Ok(())
+}
+
+/// Stores the messages that a pause must not return again. The broker sends them before all others.
+async fn drain_returned<R: Reader>(
+    reader: &mut R,
+    publishing: &mut Publishing<'_>,
+    decoder: &mut Decoder<'_>,
+    mut last_read: Instant,
+) -> Result<(), Failure> {
+    while let Ok(read) = timeout_at(last_read + NEXT_MESSAGE_WITHIN, reader.read()).await {
         let mut read = read?;
-        let n_read = read.len();
-        read.truncate(read.iter().take_while(|(it, _)| it.returns > Returns::Few).count());
-        let is_last = read.len() < n_read;
-        publish(&mut reader, &mut publishing, &mut decoder, read).await?;
-        if is_last {
+        let first_safe = read.iter().position(|(message, _)| message.returns == Returns::Few);
+        read.truncate(first_safe.unwrap_or(read.len()));
+        publish(reader, publishing, decoder, read).await?;
+        if first_safe.is_some() {
             break;
         }
         last_read = Instant::now();
@@ -187,7 +196,7 @@ async fn publish<R: Reader>(
     mut read: Vec<(Message, R::Receipt)>,
 ) -> Result<(), Failure> {
     while let Some(returns) = read.first().map(|(first, _)| first.returns) {
-        let n_messages = read.iter().take_while(|(it, _)| it.returns == returns).count();
+        let n_messages = read.iter().take_while(|(message, _)| message.returns == returns).count();
         let (messages, receipts): (Vec<_>, Vec<_>) = read.drain(..n_messages).unzip();
         tokio::select! {
             biased;

@@ -92,8 +92,7 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
     }
 }
 
-/// Ends a worker's failure once this node has no events left, because another node has sent them. No success would end
-/// it then.
+/// Clears a worker's failure once another node has sent its events. Otherwise only this node's next success would.
 async fn forget_old_failures(bridge: Arc<Bridge>) {
     loop {
         sleep(FAILURE_CHECK_INTERVAL).await;

@@ -94,7 +94,8 @@ impl Draft {
             Some(topic) => problems.extend(check_topic(topic).err()),
         }
         let mut variants = Vec::new();
-        if has_typed_variants(input) {
+        let has_variants = has_typed_variants(input);
+        if has_variants {
             if let Some(event_type) = &self.event_type {
                 problems
                     .push(Error::new(event_type.span(), "remove `type`: each variant has its own"));
@@ -122,10 +123,12 @@ impl Draft {
             (Some(key), Some(_)) => {
                 problems.push(Error::new(key.span, "`key` and `unordered` are mutually exclusive"));
             }
-            (Some(key), None) if !has_typed_variants(input) => {
+            // Each variant's key fields were checked above.
+            (Some(_), None) if has_variants => {}
+            (Some(key), None) => {
                 problems.extend(key.paths.iter().filter_map(|path| check_key(path, input).err()));
             }
-            _ => {}
+            (None, Some(_)) => {}
         }
         let all = problems.into_iter().reduce(|mut all, problem| {
             all.combine(problem);

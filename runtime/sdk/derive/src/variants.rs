@@ -118,7 +118,8 @@ pub(crate) fn expand(name: &Ident, variants: &[Variant], key: Option<&Key>) -> T
     let names = variants.iter().map(|variant| &variant.name);
     let indexes: Vec<_> = (0_u32..).take(variants.len()).collect();
     let keys = variants.iter().map(|variant| key_arm(variant, key));
-    let descriptions = indexes.iter().map(|&idx| describe(name, &types, idx));
+    let descriptions =
+        (0..).zip(&types).map(|(idx, event_type)| describe(name, event_type, idx, types.len()));
     let second = next_after(0, types.len());
     let first_schema = schema(name, 0);
     quote! {
@@ -171,12 +172,12 @@ pub(crate) fn expand(name: &Ident, variants: &[Variant], key: Option<&Key>) -> T
     }
 }
 
-fn describe(name: &Ident, types: &[&LitStr], idx: u32) -> TokenStream {
-    let Some(event_type) = types.get(idx as usize).filter(|_| idx > 0) else {
+fn describe(name: &Ident, event_type: &LitStr, idx: u32, n_variants: usize) -> TokenStream {
+    if idx == 0 {
         return quote!(::tidings::event::EventType::of::<Self>());
-    };
+    }
     let schema = schema(name, idx);
-    let next = next_after(idx, types.len());
+    let next = next_after(idx, n_variants);
     quote!(::tidings::variant::describe::<Self, #idx>(#event_type, || #schema, #next))
 }
 

@@ -206,7 +206,7 @@ impl BridgeStatus {
         *self.report.lock().info.repeated.get_or_insert(0) += n_events;
     }
 
-    /// Counts events that nobody at the broker has wanted.
+    /// Counts events that no queue was bound to.
     pub fn skipped(&self, n_events: u64) {
         self.report.lock().info.skipped += n_events;
     }

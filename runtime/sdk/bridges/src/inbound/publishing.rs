@@ -59,14 +59,13 @@ pub(super) struct Outcome {
 }
 
 impl Publishing<'_> {
-    /// Publishes messages with equal [`Returns`], and shows that in the status.
+    /// Publishes one or more messages with equal [`Returns`], and shows that in the status.
     pub(super) async fn copy(
         &mut self,
         decoder: &mut Decoder<'_>,
         messages: &[Message],
     ) -> Result<(), Failure> {
         let outcome = match messages {
-            [] => return Ok(()),
             [first, ..] if first.returns == Returns::NearLimit => {
                 Box::pin(self.rescue(decoder, messages)).await?
             }
@@ -120,7 +119,8 @@ impl Publishing<'_> {
             "the broker has delivered the message so often that it may drop it, and it still cannot be stored: {cause}"
         );
         let mut outcome = Outcome::default();
-        let rejected = messages.iter().map(|it| (decoder.refused(it, reason.clone()), it));
+        let rejected =
+            messages.iter().map(|message| (decoder.refused(message, reason.clone()), message));
         self.publish_decoded(rejected.collect(), &mut outcome).await?;
         Ok(outcome)
     }

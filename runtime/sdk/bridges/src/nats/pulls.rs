@@ -131,10 +131,11 @@ impl Pulls {
         if let Some(lost) = self.request.take_if(|request| request.lost_at <= now) {
             self.allowance.end(lost.grant, End::Expired);
             // This socket's server may be cut off from the consumer, while the other socket's server still reaches it.
-            if mem::replace(&mut self.is_silent, true) {
+            if self.is_silent {
                 self.connection.note_no_responders().await;
                 return Err(unreachable("the consumer does not answer"));
             }
+            self.is_silent = true;
         }
         if self.request.is_none() && self.turn.is_empty() {
             let mut turn = Box::pin(self.allowance.grant(self.bytes_max));

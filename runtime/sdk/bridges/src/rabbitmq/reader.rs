@@ -60,7 +60,7 @@ pub(crate) struct RabbitReader {
     small_batches: Option<Arc<AtomicBool>>,
     /// Whether the last message had never been delivered before.
     has_read_new: bool,
-    /// Whether a bridge has created the queue, and so without a delivery limit.
+    /// Whether a bridge created the queue, which then has no delivery limit.
     is_own_queue: bool,
     status: Arc<BridgeStatus>,
 }
@@ -125,7 +125,9 @@ impl Reader for RabbitReader {
     async fn read(&mut self) -> Result<Vec<(Message, u64)>, BrokerError> {
         let ended = || BrokerError::Unreachable("the broker ended the subscription".to_owned());
         // All messages that were returned with an unreadable one are stored. Only a new consumer gets another limit.
-        if let Some(small_batches) = self.small_batches.as_ref().filter(|_| self.has_read_new) {
+        if self.has_read_new
+            && let Some(small_batches) = &self.small_batches
+        {
             small_batches.store(false, Ordering::Relaxed);
             return Err(BrokerError::NotSent);
         }
