@@ -64,6 +64,7 @@ static FILES: LazyLock<Vec<UiFile>> = LazyLock::new(|| {
         "event-page.js",
         "failovers-view.js",
         "format.js",
+        "history-view.js",
         "instances-view.js",
         "json.js",
         "key-page.js",

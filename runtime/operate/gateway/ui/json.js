@@ -10,6 +10,8 @@ const PAYLOAD_FIELDS = new Map([
   ['original', ['data']],
   ['keys', ['state']],
   ['entries', ['value']],
+  ['changes', ['value']],
+  ['state', ['value']],
   ['items', ['data', 'reply']],
   ['steps', ['result']],
   ['timeline', ['value']],

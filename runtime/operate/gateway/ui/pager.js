@@ -14,7 +14,7 @@ addEventListener('hashchange', () => turned.clear());
 export const startOf = (list) => turned.get(list)?.at(-1);
 
 /** `next` is the start of the next page, or null on the last page. */
-export function pagerView(list, next) {
+export function pagerView(list, next, [back, forward] = ['Previous', 'Next']) {
   const starts = turned.get(list) ?? [];
   if (!starts.length && next === null) return null;
   const button = (text, disabled, to) => {
@@ -26,7 +26,7 @@ export function pagerView(list, next) {
   };
   return h(
     'div.actions',
-    button('Previous', !starts.length, starts.slice(0, -1)),
-    button('Next', next === null, [...starts, next]),
+    button(back, !starts.length, starts.slice(0, -1)),
+    button(forward, next === null, [...starts, next]),
   );
 }

@@ -13,6 +13,7 @@ import {
   until,
   withOperands,
 } from './format.js';
+import { historyView } from './history-view.js';
 import { compact, indent } from './json.js';
 import { pagerView, startOf } from './pager.js';
 import { get, isInternal, state } from './store.js';
@@ -42,7 +43,7 @@ export const stateViews = (key) =>
       const timers = row.timers.filter((it) => !isInternal(it.name ?? ''));
       const maps = row.maps?.filter((it) => !isInternal(it.name));
       const isEmpty = row.version === null && !timers.length && !maps?.length && !row.asks?.length;
-      return isEmpty ? null : stateView(group.name, { ...row, timers, maps });
+      return isEmpty && !row.history ? null : stateView(group.name, { ...row, timers, maps });
     })
     .filter(Boolean);
 
@@ -52,7 +53,17 @@ export const stateViews = (key) =>
  */
 function stateView(
   group,
-  { key, version, state: json, state_base64: base64, bytes: size, timers, maps = [], asks = [] },
+  {
+    key,
+    version,
+    state: json,
+    state_base64: base64,
+    bytes: size,
+    timers,
+    maps = [],
+    asks = [],
+    history,
+  },
 ) {
   /** @param {Api.Timer} timer */
   const row = ({ name, due_at: due, state: timerState }) =>
@@ -82,6 +93,7 @@ function stateView(
       : null,
     asks.length ? asksView(asks) : null,
     h('code.command', command(withOperands('tidings state get', [group, key]))),
+    history ? historyView(group, key, history) : null,
     maps.map((map) => entriesView(group, key, map)),
   );
 }
