@@ -260,12 +260,13 @@ export class Call implements CallView {
     const postponed = this.host.stragglers.postpone(event);
     if (postponed) return postponed;
     const delivery = new Delivery(this.host, this, event);
-    const { type, requests } = this.handler;
+    const { type, requests, keyed } = this.handler;
     try {
       delivery.data = requests
         ? new PagedAnswers(event.data as EndedAsk, event.answers, requests, delivery.reader)
         : dataOf(event, type?.data);
-      checkBridgedKey(event, type);
+      // With `keyBy`, the payload decides whose state changes, whatever key a bridge has set.
+      if (!keyed) checkBridgedKey(event, type);
     } catch (error) {
       if (isTombstone(event))
         return {
@@ -277,7 +278,7 @@ export class Call implements CallView {
       return failed(this.host, event, outcome, describe(error));
     }
     const codec = this.host.plan.state;
-    if (!row || event.given_up) return delivery;
+    if (!row || event.given_up || keyed === "original") return delivery;
     delivery.row = row;
     if (!codec) return delivery;
     try {
@@ -292,8 +293,10 @@ export class Call implements CallView {
 
   /** Runs the hooks from this index on, and the handler inside them. */
   #invoke(cx: Delivery, hookIndex: number): unknown {
-    const { handle, onDeadLetter, isBatch } = this.handler;
+    const { handle, onDeadLetter, isBatch, keyed } = this.handler;
     if (cx.event.given_up) return onDeadLetter?.(cx.data, cx.event.given_up, cx);
+    // Hooks see each event once, as its copy.
+    if (keyed === "original") return handle(cx.data, cx);
     const hook = this.host.plan.hooks[hookIndex];
     if (hook) return hook(cx, () => this.#next(cx, hookIndex + 1));
     this.#hasReachedHandler = true;

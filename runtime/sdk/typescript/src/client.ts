@@ -1,5 +1,6 @@
-// Publishes events, asks for replies, and reads keys with their states and entries.
+// Publishes events, asks for replies, and reads and watches keys.
 
+import { ClientHistory, type CommittedHistory } from "./committed-history.js";
 import { ClientMap, type CommittedMap } from "./committed-map.js";
 import { eventHandledWith, isInHandler } from "./context.js";
 import { limitOf } from "./entries.js";
@@ -12,6 +13,7 @@ import {
   encodeRaw,
   newEventId,
 } from "./event.js";
+import type { HistoryType } from "./history.js";
 import { type Json, stringify } from "./json.js";
 import { type Key, keyText, prefixText } from "./key.js";
 import type { Request } from "./link.js";
@@ -33,11 +35,14 @@ import {
 import { Registry } from "./registry.js";
 import { type Input, type Output, type Schema, decode } from "./schema.js";
 import { type ClientOptions, Settings } from "./settings.js";
-import type { StateCodec } from "./state.js";
+import { type HasState, StateDecoder } from "./state-decoder.js";
 import { type ServiceRef, nameOf } from "./ticket.js";
 import { type Duration, endsWithin, millis, monotonicMs, optionalMillis } from "./time.js";
 import { injectTrace } from "./tracing.js";
 import { Transport } from "./transport.js";
+import { type StateUpdate, type Update, decodeUpdate } from "./update.js";
+import { WatchPool } from "./watch-pool.js";
+import { type WatchOptions, Watcher } from "./watcher.js";
 import { type ResultOf, RunHandle, hasFinished } from "./workflow/handle.js";
 
 /** An `ask` waits in parts of this length, so that it notices a node that hangs. */
@@ -135,12 +140,6 @@ export interface StoredRequest {
   readonly offset: number;
 }
 
-/** The part of a stateful service that is needed to read its state. */
-export interface HasState<State> {
-  readonly name: string;
-  readonly stateCodec: StateCodec<State>;
-}
-
 export interface StatesOptions extends CallOptions {
   /** A key prefix, or the leading fields of a composite key. */
   prefix?: Key | undefined;
@@ -178,6 +177,8 @@ interface ReplyWait extends StoredRequest {
 export class Client {
   protected readonly transport: Transport;
   readonly #registry: Registry;
+  readonly #states: StateDecoder;
+  readonly #watchers: WatchPool;
   readonly #publishes = new Permits(PUBLISHES_MAX);
   /** Apart from the publishes, because the handler that is waited for may have to publish. */
   readonly #waits = new Permits(WAITS_MAX);
@@ -185,6 +186,8 @@ export class Client {
   constructor(options: ClientOptions = {}) {
     this.transport = new Transport(new Settings(options));
     this.#registry = new Registry(this.transport);
+    this.#states = new StateDecoder(this.transport);
+    this.#watchers = new WatchPool(this.transport.settings);
   }
 
   /**
@@ -512,7 +515,7 @@ export class Client {
     const deadline = this.#deadline(options);
     for (;;) {
       try {
-        return stateOf(service, await this.#send<KeyState>(request, deadline));
+        return this.#stateOf(service, await this.#send<KeyState>(request, deadline));
       } catch (error) {
         if (hasCode(error, NOT_YET) && monotonicMs() < deadline) continue;
         if (!hasCode(error, NOT_FOUND)) throw error;
@@ -551,7 +554,7 @@ export class Client {
         { method: "GET", path, signal },
         this.#deadline(options),
       );
-      for (const found of page.keys) yield [found.key, stateOf(service, found)];
+      for (const found of page.keys) yield [found.key, this.#stateOf(service, found)];
       nLeft -= page.keys.length;
       cursor = page.cursor;
       if (!cursor) return;
@@ -578,17 +581,62 @@ export class Client {
         const request = entriesRequest(nameOf(service), { ...place, ...selection });
         return this.#send({ ...request, signal: options.signal }, this.#deadline(options));
       },
-      decodeState: (stored) => decodeState(service, stored),
+      decodeState: (stored) => this.#states.decode(service, stored),
     });
   }
 
-  /** Closes the open connections. A later call opens new ones. */
+  /**
+   * Reads or watches a key's history. The options apply to each request of `range` and `stateAt`.
+   *
+   * ```ts
+   * const newest = await client.history(auctions, "lamp", Bids).range({ reverse: true, limit: 10 });
+   * ```
+   */
+  history<Value, State = Json>(
+    service: string | HasState<State>,
+    key: Key,
+    type: HistoryType<Value>,
+    options: CallOptions = {},
+  ): CommittedHistory<Value, State> {
+    return new ClientHistory(type, {
+      service: nameOf(service),
+      key: keyText(key),
+      get: async (path) => {
+        await this.beforeRead();
+        return this.#send({ method: "GET", path, signal: options.signal }, this.#deadline(options));
+      },
+      decodeState: (stored) => this.#states.decode(service, stored),
+      watch: (options) => this.#watch(service, key, options, type),
+    });
+  }
+
+  /**
+   * Yields a key's current state, and then its latest state after each change. A slow loop skips states, but never gets
+   * an older one. To get every change, watch the key's {@link history}.
+   *
+   * ```ts
+   * for await (const { state } of client.watch(auctions, "lamp", { signal })) console.log(state);
+   * ```
+   *
+   * It resumes after any outage, and ends when you leave the loop, abort `signal` or close the client. It throws only
+   * if a node rejects the watch, or a value does not match its schema.
+   */
+  watch<State = Json>(
+    service: string | HasState<State>,
+    key: Key,
+    options: WatchOptions = {},
+  ): AsyncIterableIterator<StateUpdate<State>> {
+    return this.#watch(service, key, options) as AsyncIterableIterator<StateUpdate<State>>;
+  }
+
+  /** Ends all watches, and closes the open connections. A later call opens new ones. */
   close(): void {
+    this.#watchers.close();
     this.#registry.close();
     this.transport.close();
   }
 
-  /** Runs before states, entries or a run's status are read. */
+  /** Runs before states, entries, changes or a run's status are read. */
   protected async beforeRead(): Promise<void> {}
 
   /** The time from which a delay in the outbox counts. */
@@ -609,6 +657,30 @@ export class Client {
 
   #deadline({ timeout }: CallOptions): number {
     return monotonicMs() + (optionalMillis(timeout) ?? this.transport.settings.timeoutMs);
+  }
+
+  #stateOf<State>(service: string | HasState<State>, found: KeyState): State | undefined {
+    const { version, state: value } = found;
+    return version === null ? undefined : this.#states.decode(service, { version, value });
+  }
+
+  #watch<State, Value>(
+    service: string | HasState<State>,
+    key: Key,
+    options: WatchOptions,
+    history?: HistoryType<Value>,
+  ): Watcher<Update<State, Value>> {
+    const state = {
+      stateCodec: typeof service === "string" ? undefined : service.stateCodec,
+      decodeState: (stored: StoredState) => this.#states.decode(service, stored),
+    };
+    return new Watcher(options, {
+      pool: this.#watchers,
+      path: route`/v1/services/${nameOf(service)}/state/updates`,
+      query: { key: keyText(key), only_state: !history },
+      beforeRead: () => this.beforeRead(),
+      decode: (update) => decodeUpdate(update, state, history),
+    });
   }
 
   async #cancel(service: ServiceRef, target: object, options: CancelOptions): Promise<Cancelled> {
@@ -738,19 +810,6 @@ export class Client {
 
 function publishedOf({ ids, topic }: Publication, response: PublishResponse): Published {
   return { id: ids[0]!, topic, offset: response.offset, isDuplicate: response.duplicate ?? false };
-}
-
-function stateOf<State>(
-  service: string | HasState<State>,
-  { version, state }: KeyState,
-): State | undefined {
-  return version === null ? undefined : decodeState(service, { version, value: state });
-}
-
-function decodeState<State>(service: string | HasState<State>, stored: StoredState): State {
-  return typeof service === "string"
-    ? (stored.value as State)
-    : service.stateCodec.load(stored).state;
 }
 
 /** Returns the name of the service that is asked and the schema of its reply, unless the call is not allowed. */

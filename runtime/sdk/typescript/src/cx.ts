@@ -4,6 +4,7 @@ import type { Ask } from "./ask.js";
 import type { KeyMap } from "./call-maps.js";
 import type { Cancelled, Client, Published } from "./client.js";
 import type { EventFields, EventType, RawEvent, ReplyValue, RequestType } from "./event.js";
+import type { HistoryType } from "./history.js";
 import type { Key } from "./key.js";
 import type { Log } from "./log.js";
 import type { MapType } from "./map.js";
@@ -54,6 +55,11 @@ export interface Metadata {
   readonly headers: readonly (readonly [name: string, value: string])[];
   /** Returns a header's first value. `name` is case-insensitive. */
   header(name: string): string | undefined;
+  /**
+   * Reads when the cluster stored the event. Compare deadlines with it: no publisher can choose it, unlike `time`, and
+   * an outage does not move it, unlike `now()`. If the read fails, the event is redelivered without using an attempt.
+   */
+  storedAt(): Promise<Date>;
 }
 
 export interface EmitOptions extends EventFields {
@@ -128,6 +134,12 @@ export interface StateCx<State, Resources = {}> extends Cx<Resources> {
   /** Returns one of this key's maps. */
   map<Name, Value>(type: MapType<Name, Value>): KeyMap<Name, Value>;
   /**
+   * Appends a copy of a change to this key's history. The node numbers it when it commits with the state.
+   *
+   * @throws {Fatal} if the change does not match its schema, or exceeds 128 KiB.
+   */
+  append<Value>(history: HistoryType<Value>, change: NoInfer<Value>): void;
+  /**
    * Sends a request if this call succeeds, without waiting. The `onAnswers` handler receives one event for this key
    * once all of the ask's requests are answered, or after `timeout`, which is at most 90 days.
    *
@@ -160,10 +172,10 @@ export interface StateCx<State, Resources = {}> extends Cx<Resources> {
   setTimerAt(name: string, time: Date): void;
   /** Cancels one of this key's timers, if it is set. A timer can be cancelled until its handler starts. */
   cancelTimer(name: string): void;
-  /** Deletes this key's state, entries and timers after a delay. Replaces any earlier expiry. */
+  /** Deletes this key's state, entries, history and timers after a delay. Replaces any earlier expiry. */
   expireIn(delay: Duration): void;
   cancelExpiry(): void;
-  /** Deletes the state, even if the handler changes it, and all entries and timers set so far. */
+  /** Deletes the state, even if the handler changes it, and all entries, changes and timers so far. */
   deleteState(): void;
 }
 

@@ -7,6 +7,7 @@ import type { Cancelled, Client } from "./client.js";
 import type { EmitOptions, HookCx, Item, StateCx } from "./cx.js";
 import { Diverged, Unstorable, describe } from "./errors.js";
 import { type EventType, type RawEvent, encodeEvent, encodeRaw } from "./event.js";
+import type { HistoryType } from "./history.js";
 import { encodeInput } from "./input.js";
 import { type Key, keyText } from "./key.js";
 import { type Log, type Logger, logWith } from "./log.js";
@@ -22,7 +23,9 @@ import {
   type Place,
   type Progress,
   type ReplyLater,
+  type StoredTime,
   isReserved,
+  route,
 } from "./protocol.js";
 import { CallReader, type ReadHost } from "./reader.js";
 import type { Row } from "./row.js";
@@ -103,6 +106,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   #reader: CallReader | undefined;
   #steps: Steps | undefined;
   #progress: Progress | undefined;
+  #storedTime: Promise<StoredTime> | undefined;
   readonly #host: Host;
   readonly #call: CallView;
 
@@ -221,6 +225,12 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
 
   now(): Date {
     return this.#host.now();
+  }
+
+  async storedAt(): Promise<Date> {
+    const path = route`/v1/services/${this.service}/stored-time?event=${this.topic}@${this.offset}`;
+    this.#storedTime ??= this.reader.read({ method: "GET", path });
+    return new Date((await this.#storedTime).stored_ms);
   }
 
   step(name: string, call: (key: string) => unknown, options?: AnyStepOptions): Promise<never> {
@@ -354,6 +364,12 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     return map as KeyMap<Name, Value>;
   }
 
+  append<Value>(history: HistoryType<Value>, change: Value): void {
+    this.#needState("append to a history");
+    const effects = this.#openEffects("append to the history");
+    effects.history = history.append(effects.history, change);
+  }
+
   fail(error: unknown): void {
     this.failure = { error };
   }
@@ -402,6 +418,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     delete effects.timers;
     delete effects.timers_at;
     delete effects.expire_in_ms;
+    delete effects.history;
     if (this.#call.hasReturned) return;
     this.#openWrites().clearAll();
     this.#maps?.forEach((map) => map.forgetReads());

@@ -101,7 +101,7 @@ export class RunError extends Error {
   }
 }
 
-/** The library refuses an emitted event, a timer, a reply, an ask, an entry or a step. With `pause_key`, that pauses the key. */
+/** The library refuses an emitted event, a timer, a reply, an ask, an entry, a change or a step. With `pause_key`, that pauses the key. */
 export class Unstorable extends Fatal {}
 
 /** The code does not fit what was recorded. A workflow run then waits for code that does. */

@@ -18,6 +18,7 @@ export type {
   StoredRequest,
   WithinOptions,
 } from "./client.js";
+export type { ChangeRange, CommittedHistory } from "./committed-history.js";
 export type { CommittedMap, Snapshot } from "./committed-map.js";
 export type {
   BatchCx,
@@ -64,11 +65,14 @@ export type {
   ReplyOf,
   RequestType,
 } from "./event.js";
+export { history } from "./history.js";
+export type { Change, HistoryOptions, HistoryType } from "./history.js";
 export { run, start } from "./instance.js";
 export type { Instance, InstanceOptions } from "./instance.js";
 export type { Json } from "./json.js";
 export { joinKey, splitKey } from "./key.js";
 export type { Key, KeyPart } from "./key.js";
+export type { KeyBy } from "./key-by.js";
 export type { Log, Logger } from "./log.js";
 export { map } from "./map.js";
 export type { MapOptions, MapType, Range } from "./map.js";
@@ -92,6 +96,9 @@ export type { AsJson, HasSteps, StepOptions } from "./step-types.js";
 export { isTicket } from "./ticket.js";
 export type { ServiceRef, HasTicket, Ticket, TicketOptions } from "./ticket.js";
 export type { Duration } from "./time.js";
+export { toSse } from "./update.js";
+export type { ChangeUpdate, ResetUpdate, StateUpdate, Update } from "./update.js";
+export type { WatchOptions } from "./watcher.js";
 export type { ResultOf, RunHandle } from "./workflow/handle.js";
 export type {
   AskHandle,

@@ -4,11 +4,13 @@ import type { GivenUp, ServiceCx } from "./cx.js";
 import type { Delivery } from "./delivery.js";
 import { PlanError } from "./errors.js";
 import type { EventType, RequestType } from "./event.js";
+import { type KeyBy, keyOfCopy } from "./key-by.js";
 import type { Limit, Policy, Retry, StatelessOptions, TaskOptions } from "./options.js";
 import type { Postgres } from "./postgres.js";
 import {
   ANSWERS_PREFIX,
   type HandlerRules,
+  KEYED_PREFIX,
   type LeasedEvent,
   TIMER_TYPE,
   type TimerData,
@@ -38,6 +40,8 @@ export interface Handler {
   schedule?: Schedule;
   /** Set if it belongs to workflows. */
   role?: WorkflowRole;
+  /** `keyBy` takes two handlers: one asks the node to copy the `original` to its new key, and one handles the `copy`. */
+  keyed?: "original" | "copy";
   policy: Policy;
   timeoutMs: number;
   handle(data: unknown, cx: Delivery): unknown;
@@ -76,6 +80,8 @@ export class Plan {
   readonly #timers = new Map<string, Handler>();
   /** By each type of their requests. */
   readonly #answers = new Map<string, Handler>();
+  /** The handlers of keyed copies, by the type of those copies. */
+  readonly #copies = new Map<string, Handler>();
   /** By the type of their ticks. */
   readonly #schedules = new Map<string, Handler>();
   /** By the name of their start type. */
@@ -120,6 +126,22 @@ export class Plan {
     this.#typed.set(type.type, topics);
   }
 
+  addKeyed(type: EventType, keyBy: KeyBy<unknown>, handler: NewHandler): void {
+    const copyType = KEYED_PREFIX + type.type;
+    if (!this.state) throw this.#error("only a stateful service can use keyBy");
+    if (type.reply)
+      throw this.#error(
+        `${type.type} declares a reply, which a handler with keyBy cannot give; handle it withoutReply()`,
+      );
+    if (this.#copies.has(copyType)) throw this.#error(`${type.type} has two handlers with keyBy`);
+    this.addTyped(type, {
+      ...handler,
+      keyed: "original",
+      handle: (data, cx) => (cx.effects.copy_to_key = keyOfCopy(keyBy, data)),
+    });
+    this.#copies.set(copyType, this.#complete({ ...handler, type, keyed: "copy" }));
+  }
+
   addCatchAll(pattern: string, handler: NewHandler): void {
     this.#add(this.#catchAlls, pattern, handler);
   }
@@ -141,8 +163,8 @@ export class Plan {
       if (!reply) throw this.#error(`${type} declares no reply, so it has no answers`);
       this.#checkNew(this.#answers.has(type), `the answer to ${type}`);
     }
-    const timed = this.#withTimeout({ ...handler, requests });
-    for (const type of requests.keys()) this.#answers.set(type, timed);
+    const completed = this.#complete({ ...handler, requests });
+    for (const type of requests.keys()) this.#answers.set(type, completed);
   }
 
   addSchedule(schedule: Schedule, handler: NewHandler): void {
@@ -183,6 +205,7 @@ export class Plan {
       // An early signal that has expired is redriven in this topic.
       if (!isReserved(type))
         return [...(this.#typed.get(type)?.values() ?? [])].find(({ role }) => role);
+      if (type.startsWith(KEYED_PREFIX)) return this.#copies.get(type);
       if (activation) return this.#wakeHandler;
       return type.startsWith(ANSWERS_PREFIX)
         ? this.answersTo(type.slice(ANSWERS_PREFIX.length))
@@ -220,6 +243,7 @@ export class Plan {
         ...this.#rulesOf(handler),
       })),
       ...this.#timerRules(),
+      ...[...this.#copies].map(([type, handler]) => ({ type, ...this.#rulesOf(handler) })),
       ...[...this.#answers].map(([type, handler]) => ({
         type: ANSWERS_PREFIX + type,
         ...this.#rulesOf(handler),
@@ -271,7 +295,7 @@ export class Plan {
       for (const signal of options.receives ?? [])
         if (signal.type !== type.type || signal.topic !== type.topic) add(signal, "signal", shared);
     }
-    this.#wakeHandler = this.#withTimeout(handlerFor("wake", shared));
+    this.#wakeHandler = this.#complete(handlerFor("wake", shared));
   }
 
   /** For the node, all timers are one event type. */
@@ -317,7 +341,7 @@ export class Plan {
         `the handler for ${subject} would never run; add it before the wider pattern`,
       );
     }
-    handlers.set(name, this.#withTimeout(handler));
+    handlers.set(name, this.#complete(handler));
   }
 
   #checkNew(isKnown: boolean, subject: string): void {
@@ -326,7 +350,11 @@ export class Plan {
     if (isKnown) throw this.#error(`${subject} has two handlers`);
   }
 
-  #withTimeout(handler: NewHandler): Handler {
+  #complete(handler: NewHandler): Handler {
+    if ("keyBy" in handler.policy)
+      throw this.#error(
+        "only `on` takes keyBy; workflows, batches, catch-alls, timers, answers and schedules keep their keys",
+      );
     const timeoutMs = this.#timeoutMs(handler.policy);
     this.longestTimeoutMs = Math.max(this.longestTimeoutMs, timeoutMs);
     return { ...handler, timeoutMs };

@@ -4,7 +4,10 @@ import { stringify } from "./json.js";
 import type * as Wire from "./wire.js";
 
 export type {
+  AppendRequest as Append,
   Cancelled as CancelResponse,
+  Change as StoredChange,
+  ChangePage,
   KeyState,
   KeyStatePage as KeyPage,
   Lease as Grant,
@@ -12,11 +15,15 @@ export type {
   CancelNotice as Notice,
   NodeFrameHead as FrameHead,
   NodesNotice,
+  PastState,
   Progress,
   ReportResult as ReportResponse,
   RunResult as RunResponse,
   RunningEvent,
   StepState,
+  StoredTime,
+  Update as RawUpdate,
+  UpdatePage,
   EventPlace as Place,
   EmittedEvent as NewEvent,
   Event as StoredEvent,
@@ -45,7 +52,9 @@ type With<T, Field extends keyof T> = Omit<T, Field> & {
 export const TIMER_TYPE = "tidings.timer.v1";
 /** With the type of the first request of an ask, it is the type of the event with the answers. */
 export const ANSWERS_PREFIX = "tidings.answers.";
-/** The most entries or keys in one page. */
+/** With the type of an event, it is the type of that event's copy under the key from `keyBy`. */
+export const KEYED_PREFIX = "tidings.keyed.";
+/** The most entries, changes or keys in one page. */
 export const PAGE_ITEMS_MAX = 1_000;
 
 /** Whether a name belongs to the node, so that handlers cannot use it for a map or a timer. */
@@ -140,6 +149,12 @@ export function encodeOutcome(
 export function entriesRequest(service: string, query: Wire.EntriesRequest) {
   const path = route`/v1/services/${service}/state/entries`;
   return { method: "POST", path, body: stringify(query) } as const;
+}
+
+/** Builds a query from the parameters that are set. */
+export function queryOf(parameters: Record<string, string | number | boolean | undefined>): string {
+  const pairs = Object.entries(parameters).filter(([, value]) => value !== undefined);
+  return `?${pairs.map(([name, value]) => route`${name}=${String(value)}`).join("&")}`;
 }
 
 /** Builds the path of a route, and escapes each value in it. */

@@ -14,7 +14,7 @@ export interface Handover {
 export class Row {
   /** The changes of entries since the delivery. The store may have them or not, so they are laid over each read. */
   writes: Writes | undefined;
-  /** The calls that have made these changes. */
+  /** The calls that have made these changes, or have appended to the history. Each advances the revision. */
   nChanges = 0;
   #stored: StoredState | undefined;
   #decoded: Loaded | undefined;
@@ -46,8 +46,7 @@ export class Row {
     if (codec && ack.state !== undefined)
       this.#stored = { version: codec.version, value: ack.state };
     this.#decoded = handover?.state;
-    if (!handover?.writes) return;
-    (this.writes ??= new Writes()).append(handover.writes);
-    this.nChanges += 1;
+    if (handover?.writes) (this.writes ??= new Writes()).append(handover.writes);
+    if (handover?.writes || ack.history) this.nChanges += 1;
   }
 }

@@ -16,6 +16,7 @@ import type {
 } from "./cx.js";
 import { PlanError } from "./errors.js";
 import type { EventType, ReplyValue, RequestType } from "./event.js";
+import type { KeyBy } from "./key-by.js";
 import type { Policy, ServiceOptions, StatelessOptions, TaskOptions } from "./options.js";
 import { type Hook, type NewHandler, Plan, type Resource, type Task } from "./plan.js";
 import type { Postgres } from "./postgres.js";
@@ -59,6 +60,18 @@ export interface HandlerOptions<Data, Resources = {}, Db = never> extends Policy
   onDeadLetter?: (data: Data, givenUp: GivenUp, cx: WithDb<ReactionCx<Resources>, Db>) => unknown;
 }
 
+interface KeyByOption<Data, Reply, State> {
+  /**
+   * Handles each event under another key than its own, such as a sale under its buyer. Each event counts exactly once,
+   * and needs no key of its own. Return `undefined` to skip one. Only events with the same original key stay in order.
+   */
+  keyBy?: IfStateful<
+    State,
+    Reply extends Schema ? "a handler with keyBy cannot reply" : KeyBy<Data>,
+    "only a stateful service can use keyBy"
+  >;
+}
+
 export interface CronOptions<Resources = {}, Db = never> extends HandlerOptions<
   Tick,
   Resources,
@@ -98,9 +111,12 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
   on<Data extends Schema, Reply extends Schema | undefined>(
     type: EventType<Data, Reply>,
     handler: NoInfer<EventHandler<Output<Data>, Reply, CxOf<State, Resources, Db>>>,
-    options: HandlerOptions<Output<Data>, Resources, Db> = {},
+    options: HandlerOptions<Output<Data>, Resources, Db> &
+      NoInfer<KeyByOption<Output<Data>, Reply, State>> = {},
   ): this {
-    this.plan.addTyped(type, untyped(handler, options));
+    const { keyBy, ...policy } = options;
+    if (keyBy) this.plan.addKeyed(type, keyBy as KeyBy<unknown>, untyped(handler, policy));
+    else this.plan.addTyped(type, untyped(handler, policy));
     return this;
   }
 

@@ -1,4 +1,4 @@
-// The state of a key and its entries: their versions, and whether a handler has changed the state.
+// The state of a key, its entries and its changes: their versions, and whether a handler has changed the state.
 
 import { isDeepStrictEqual, utf8Length } from "#platform";
 import { DataError } from "./errors.js";
@@ -14,6 +14,14 @@ import {
 } from "./unknown-fields.js";
 
 export const VALUE_BYTES_MAX = 256 * 1024;
+const CHANGE_BYTES_MAX = 128 * 1024;
+
+/** For each kind of stored value: what declares its schema, and its size limit as JSON. */
+const SUBJECTS = {
+  state: { owner: "service", bytesMax: VALUE_BYTES_MAX },
+  entry: { owner: "map", bytesMax: VALUE_BYTES_MAX },
+  change: { owner: "history", bytesMax: CHANGE_BYTES_MAX },
+};
 
 /**
  * Always `never`. TypeScript checks `() => ({ status: "new" })` before it knows the schema, and would widen
@@ -63,7 +71,7 @@ export interface StateChange {
 
 interface CodecOptions {
   /** Begins the paths in errors. */
-  readonly subject: "state" | "entry";
+  readonly subject: keyof typeof SUBJECTS;
   readonly schema: Schema;
   readonly version: number | undefined;
   readonly upgrade: ((version: number, json: unknown) => unknown) | undefined;
@@ -91,7 +99,7 @@ export class Codec<Value = unknown> {
     const known = encodeOutput(schema, state, subject);
     const [lost] = version < this.version && !upgrade ? findUnknown(schema, json, known) : [];
     if (lost) {
-      const owner = subject === "state" ? "service" : "map";
+      const { owner } = SUBJECTS[subject];
       throw new DataError(
         `${[subject, ...lost.path].join(".")} would be lost, so the ${owner} needs \`upgrade\``,
       );
@@ -120,10 +128,9 @@ export class Codec<Value = unknown> {
     }
     const text = stringify(json);
     const nBytes = utf8Length(text);
-    if (nBytes > VALUE_BYTES_MAX) {
-      throw new DataError(
-        `the new ${subject} has ${nBytes} bytes; the limit is ${VALUE_BYTES_MAX}`,
-      );
+    const { bytesMax } = SUBJECTS[subject];
+    if (nBytes > bytesMax) {
+      throw new DataError(`the new ${subject} has ${nBytes} bytes; the limit is ${bytesMax}`);
     }
     return text;
   }

@@ -48,6 +48,11 @@ export interface components {
             items: components["schemas"]["Answer"][];
             next: number | null;
         };
+        AppendRequest: {
+            changes: Json[];
+            keep?: number | undefined;
+            version?: number | undefined;
+        };
         Ask: {
             answered: number;
             caused_by: string;
@@ -97,6 +102,18 @@ export interface components {
         CancelNotice: {
             service: string;
             token: string;
+        };
+        Change: {
+            number: number;
+            position: string;
+            time: string;
+            value?: Json | undefined;
+            version: number;
+        };
+        ChangePage: {
+            changes: components["schemas"]["Change"][];
+            history?: components["schemas"]["KeyHistory"] | undefined;
+            more: boolean;
         };
         ClientRequest: {
             drain_timeout_ms?: number | undefined;
@@ -232,9 +249,14 @@ export interface components {
             type?: string | undefined;
             value?: Json | undefined;
         };
+        KeyHistory: {
+            first: number;
+            last: number;
+        };
         KeyState: {
             asks?: components["schemas"]["Ask"][] | undefined;
             bytes: number;
+            history?: components["schemas"]["KeyHistory"] | undefined;
             key: string;
             maps?: components["schemas"]["StateMap"][] | undefined;
             state: Json;
@@ -360,6 +382,7 @@ export interface components {
             asks?: components["schemas"]["AskRequest"][] | undefined;
             cancel_expiry?: boolean | undefined;
             cancel_timers?: string[] | undefined;
+            copy_to_key?: string | undefined;
             dead_letters?: components["schemas"]["DeadLetterInput"][] | undefined;
             delay_ms?: number | undefined;
             delete_state?: boolean | undefined;
@@ -367,6 +390,7 @@ export interface components {
             emit?: components["schemas"]["EmittedEvent"][] | undefined;
             error?: string | undefined;
             expire_in_ms?: number | undefined;
+            history?: components["schemas"]["AppendRequest"] | undefined;
             maps?: {
                 [key: string]: components["schemas"]["MapChangeRequest"];
             } | undefined;
@@ -392,6 +416,9 @@ export interface components {
         };
         /** @enum {string} */
         OutcomeKind: "ack" | "retry" | "dead_letter" | "skip" | "timeout" | "undecodable" | "unstorable" | "unreadable_state" | "diverged" | "unavailable" | "step_retry" | "step_failed" | "no_capacity" | "checkpoint" | "release" | "overdue";
+        PastState: {
+            state?: components["schemas"]["StateValue"] | undefined;
+        };
         PlanRequest: {
             batch?: components["schemas"]["BatchingRequest"] | undefined;
             broadcast?: boolean | undefined;
@@ -544,6 +571,9 @@ export interface components {
         };
         /** @enum {string} */
         StepState: "succeeded" | "failed" | "cancelled" | "running" | "retrying";
+        StoredTime: {
+            stored_ms: number;
+        };
         TenantLimitRequest: {
             concurrency?: number | undefined;
             per_hour?: number | undefined;
@@ -578,6 +608,18 @@ export interface components {
         };
         /** @enum {string} */
         TurnEnding: "waiting" | "completed" | "failed" | "cancelled" | "continued";
+        Update: {
+            change?: components["schemas"]["Change"] | undefined;
+            kind: components["schemas"]["UpdateKind"];
+            number: number;
+            position: string;
+            state?: components["schemas"]["StateValue"] | undefined;
+        };
+        /** @enum {string} */
+        UpdateKind: "state" | "change" | "reset";
+        UpdatePage: {
+            updates: components["schemas"]["Update"][];
+        };
         WaitInput: {
             cancel_requests?: boolean | undefined;
             keys?: string[] | undefined;
@@ -602,6 +644,7 @@ export type ActivationPage = components['schemas']['ActivationPage'];
 export type Answer = components['schemas']['Answer'];
 export type AnswerOutcome = components['schemas']['AnswerOutcome'];
 export type AnswerPage = components['schemas']['AnswerPage'];
+export type AppendRequest = components['schemas']['AppendRequest'];
 export type Ask = components['schemas']['Ask'];
 export type AskedEvent = components['schemas']['AskedEvent'];
 export type AskRequest = components['schemas']['AskRequest'];
@@ -609,6 +652,8 @@ export type BatchingRequest = components['schemas']['BatchingRequest'];
 export type CancellationOutcome = components['schemas']['CancellationOutcome'];
 export type Cancelled = components['schemas']['Cancelled'];
 export type CancelNotice = components['schemas']['CancelNotice'];
+export type Change = components['schemas']['Change'];
+export type ChangePage = components['schemas']['ChangePage'];
 export type ClientRequest = components['schemas']['ClientRequest'];
 export type CrashRequest = components['schemas']['CrashRequest'];
 export type DeadLetterInput = components['schemas']['DeadLetterInput'];
@@ -627,6 +672,7 @@ export type HandlerRequest = components['schemas']['HandlerRequest'];
 export type HandlerScheduleRequest = components['schemas']['HandlerScheduleRequest'];
 export type HandlerWorkflowRequest = components['schemas']['HandlerWorkflowRequest'];
 export type JournalRecord = components['schemas']['JournalRecord'];
+export type KeyHistory = components['schemas']['KeyHistory'];
 export type KeyState = components['schemas']['KeyState'];
 export type KeyStatePage = components['schemas']['KeyStatePage'];
 export type LastResort = components['schemas']['LastResort'];
@@ -646,6 +692,7 @@ export type OperationKindInput = components['schemas']['OperationKindInput'];
 export type OperationState = components['schemas']['OperationState'];
 export type Outcome = components['schemas']['Outcome'];
 export type OutcomeKind = components['schemas']['OutcomeKind'];
+export type PastState = components['schemas']['PastState'];
 export type PlanRequest = components['schemas']['PlanRequest'];
 export type Progress = components['schemas']['Progress'];
 export type Published = components['schemas']['Published'];
@@ -669,12 +716,16 @@ export type StateValue = components['schemas']['StateValue'];
 export type Step = components['schemas']['Step'];
 export type StepInput = components['schemas']['StepInput'];
 export type StepState = components['schemas']['StepState'];
+export type StoredTime = components['schemas']['StoredTime'];
 export type TenantLimitRequest = components['schemas']['TenantLimitRequest'];
 export type TicketReplyRequest = components['schemas']['TicketReplyRequest'];
 export type Timer = components['schemas']['Timer'];
 export type TimerState = components['schemas']['TimerState'];
 export type Turn = components['schemas']['Turn'];
 export type TurnEnding = components['schemas']['TurnEnding'];
+export type Update = components['schemas']['Update'];
+export type UpdateKind = components['schemas']['UpdateKind'];
+export type UpdatePage = components['schemas']['UpdatePage'];
 export type WaitInput = components['schemas']['WaitInput'];
 export type $defs = Record<string, never>;
 export type operations = Record<string, never>;

@@ -1,10 +1,8 @@
 // Steps and long jobs on the real binary. The tests of steps name what other systems do in the same situation.
 
 import assert from "node:assert/strict";
-import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { type AddressInfo, createServer } from "node:net";
-import { type TestContext, after, suite, test } from "node:test";
+import { after, suite, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import {
   Client,
@@ -18,7 +16,7 @@ import {
   start,
 } from "tidings";
 import { type TestNode, testNode } from "tidings/testing";
-import { Add, COUNT, folder, recordingLogger, startBlocking, until } from "./support.mts";
+import { Add, COUNT, recordingLogger, restartable, startBlocking, until } from "./support.mts";
 
 const logger = recordingLogger();
 const node = await testNode({ logger });
@@ -348,24 +346,3 @@ suite("long jobs", () => {
     },
   );
 });
-
-/** A node that keeps its port and its data through restarts. */
-async function restartable(t: TestContext) {
-  const free = createServer().listen(0, "127.0.0.1");
-  await once(free, "listening");
-  const { port } = free.address() as AddressInfo;
-  await once(free.close(), "close");
-  const args = ["serve", "--port", String(port), "--data", folder(t)];
-  let stop: (signal: NodeJS.Signals) => Promise<unknown>;
-  const start = () => {
-    const child = spawn(process.env.TIDINGS_BIN || "tidings", args, { stdio: "ignore" });
-    const ended = once(child, "exit");
-    stop = (signal) => (child.kill(signal), ended);
-  };
-  start();
-  return {
-    url: `http://127.0.0.1:${port}`,
-    start,
-    stop: (signal: NodeJS.Signals = "SIGTERM") => stop(signal),
-  };
-}

@@ -14,15 +14,17 @@ import { z } from "zod";
 import { ScriptedNode, add } from "./scripted-node.mts";
 import { Add, COUNT, execute, folder, until } from "./support.mts";
 
-const { map, service } = imported;
+const { history, map, service } = imported;
 const WHOLE_PROGRAM = `${import.meta.dirname}/whole-program.mts`;
 const RUNTIMES = { bun: ["run"], deno: ["run", "--allow-all", "--no-lock"] };
 
 const Seen = map("seen", { name: "string", value: z.coerce.date() });
+const Added = history({ change: z.int() });
 const payloads: Buffer[] = [];
 const node = await testNode(
   service("counter", COUNT).on(Add, ({ by }, cx) => {
     cx.map(Seen).set("é", new Date(0));
+    cx.append(Added, by);
     return (cx.state += by);
   }),
   service("reader").onAny("bytes", (_, cx) => payloads.push(cx.payload)),
@@ -91,11 +93,13 @@ test("a client works with only the APIs of the web, and passes a failing proxy",
     clearTimeout,
   };
   const program = runInNewContext(`${outputFiles[0]!.text}; program`, { ...web, ...timers });
-  const { wider, started, ...seen } = JSON.parse(
+  const { wider, started, changes, watched, ...seen } = JSON.parse(
     await program.main([proxy.url, node.url], testTicket()),
   );
   const entry = new Date(0).toISOString();
   assert.deepEqual(seen, { state: 3, reply: 7, entry, isCancelled: true, isTicket: true });
+  assert.deepEqual(changes, [1, 2, 4]);
+  assert.match(watched, /^event: change\nid: \S+\ndata: 2\n\n$/);
   assert.match(wider, /data.more would be lost/);
   assert.match(started, /services and files need Node.js, Bun or Deno/);
   await node.settle();

@@ -2,7 +2,9 @@
 
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
+import { once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import { type AddressInfo, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { resolve } from "node:path";
 import type { TestContext } from "node:test";
@@ -57,6 +59,27 @@ export function folder(t: TestContext): string {
   const path = mkdtempSync(`${tmpdir()}/tidings-`);
   t.after(() => rmSync(path, { recursive: true }));
   return path;
+}
+
+/** A node that keeps its port and its data through restarts. */
+export async function restartable(t: TestContext) {
+  const free = createServer().listen(0, "127.0.0.1");
+  await once(free, "listening");
+  const { port } = free.address() as AddressInfo;
+  await once(free.close(), "close");
+  const args = ["serve", "--port", String(port), "--data", folder(t)];
+  let stop: (signal: NodeJS.Signals) => Promise<unknown>;
+  const start = () => {
+    const child = spawn(process.env.TIDINGS_BIN || "tidings", args, { stdio: "ignore" });
+    const ended = once(child, "exit");
+    stop = (signal) => (child.kill(signal), ended);
+  };
+  start();
+  return {
+    url: `http://127.0.0.1:${port}`,
+    start,
+    stop: (signal: NodeJS.Signals = "SIGTERM") => stop(signal),
+  };
 }
 
 /**

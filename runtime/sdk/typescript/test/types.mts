@@ -13,11 +13,13 @@ import {
   type StateCx,
   type Ticket,
   event,
+  history,
   isTicket,
   map,
   postgres,
   run,
   service,
+  toSse,
 } from "tidings";
 import { testAnswers, testCx } from "tidings/testing";
 import * as v from "valibot";
@@ -210,6 +212,49 @@ await client.ask(orders, Noted, "a");
 await client.state(plain, "7");
 // @ts-expect-error: the time is missing.
 await client.schedule(Noted, "a", {});
+
+const Statuses = history({ change: z.object({ status: z.enum(["new", "paid"]) }), keep: 10 });
+orders.on(Noted, async (_, cx) => {
+  cx.append(Statuses, { status: "paid" });
+  typeOf(await cx.storedAt()).is<Date>();
+  // @ts-expect-error: there is no such status.
+  cx.append(Statuses, { status: "lost" });
+});
+// @ts-expect-error: the service has no state.
+plain.on(Noted, (_, cx) => cx.append(Statuses, { status: "paid" }));
+// @ts-expect-error: a workflow has no history.
+orders.workflow(Parsed, (_, wf) => wf.once("a", (cx) => cx.append(Statuses, { status: "paid" })));
+// @ts-expect-error: the upgrade returns another type.
+history({ change: z.int(), version: 2, upgrade: () => "1" });
+
+const statuses = client.history(orders, "7", Statuses);
+typeOf((await statuses.range({ after: 1 }))[0]!.value.status).is<"new" | "paid">();
+typeOf((await statuses.stateAt(1))?.lines).is<string[] | undefined>();
+typeOf(await client.history("orders", "7", Statuses).stateAt(1)).is<Json | undefined>();
+for await (const update of statuses.watch({ after: new Headers().get("last-event-id") })) {
+  if (update.kind === "change") typeOf(update.value.status).is<"new" | "paid">();
+  else typeOf(update.state?.lines).is<string[] | undefined>();
+  toSse(update);
+  // @ts-expect-error: a change has no state.
+  update.state satisfies unknown;
+}
+for await (const { state } of client.watch(orders, "7"))
+  typeOf(state?.lines).is<string[] | undefined>();
+// @ts-expect-error: the service has no state.
+client.watch(plain, "7");
+
+orders.on(Parsed, (_, cx) => cx.state.lines, { keyBy: ({ note }) => note, priority: "low" });
+orders.on(Add.withoutReply(), () => {}, { keyBy: ({ key, by }) => [key, by] });
+// @ts-expect-error: the event has no such field.
+orders.on(Parsed, () => {}, { keyBy: (parsed) => parsed.m });
+// @ts-expect-error: a key is chosen without waiting.
+orders.on(Parsed, () => {}, { keyBy: async ({ id }) => id });
+// @ts-expect-error: the type declares a reply.
+orders.on(Add, () => 1, { keyBy: () => "a" });
+// @ts-expect-error: the service has no state.
+plain.on(Parsed, () => {}, { keyBy: () => "a" });
+// @ts-expect-error: a timer keeps its key.
+orders.onTimer("a", () => {}, { keyBy: () => "a" });
 
 await run(plain, orders, { drainTimeout: "5s" });
 // @ts-expect-error: the option is misspelled.

@@ -4,6 +4,7 @@ import type { HasDb, StateCx } from "../cx.js";
 import { Delivery, type Host } from "../delivery.js";
 import type { StepFailed } from "../errors.js";
 import { type DataOf, type EventType, newEventId } from "../event.js";
+import type { HistoryType } from "../history.js";
 import type { Json } from "../json.js";
 import { defaultLogger } from "../log.js";
 import { dataOf } from "../payload.js";
@@ -34,6 +35,8 @@ export interface TestCxOptions<State, Resources, Db = unknown> extends Partial<
 > {
   headers?: Record<string, string>;
   now?: Date;
+  /** When the event was stored. Default: `now`. */
+  storedAt?: Date;
   db?: Db;
   /** Steps recorded by earlier attempts, as each one's result or `StepFailed`. Their calls do not run. */
   steps?: Readonly<Record<string, unknown>>;
@@ -67,6 +70,8 @@ export interface TestCx<State, Resources, Db = unknown>
   /** The requests of a type in all asks, as their handlers would get them. */
   asked<E extends EventType>(type: E): DataOf<E>[];
   readonly asks: TestAsk[];
+  /** The changes that the handler appended to the history, as a client would read them. */
+  appended<Value>(history: HistoryType<Value>): Value[];
   ticket<Reply>(within: Duration, options?: TicketOptions): Ticket<Reply>;
   /** The tickets that the handler made. */
   readonly tickets: { ticket: string; withinMs: number; services: string[] }[];
@@ -87,6 +92,7 @@ export interface TestCx<State, Resources, Db = unknown>
 
 class TestDelivery extends Delivery implements TestCx<unknown, {}> {
   stepLog!: MemoryStepLog;
+  storedTime!: Date;
   onAbandoned = (cause: unknown): void => {
     const message =
       "a step suspended the attempt, so its handler never returns; to expect that, call the handler in cx.run()";
@@ -109,6 +115,15 @@ class TestDelivery extends Delivery implements TestCx<unknown, {}> {
 
   asked<E extends EventType>(type: E): DataOf<E>[] {
     return dataOfType(this.effects.asks?.flatMap((ask) => ask.requests) ?? [], type);
+  }
+
+  appended<Value>({ codec }: HistoryType<Value>): Value[] {
+    const { changes = [], version = codec.version } = this.effects.history ?? {};
+    return changes.map((change) => codec.decode(version, change).state);
+  }
+
+  override async storedAt(): Promise<Date> {
+    return new Date(this.storedTime);
   }
 
   repliedTo(ticket: string): Json | undefined {
@@ -228,6 +243,7 @@ export function testCx<State = undefined, Resources = {}, Db = unknown>(
     asked_ms: now.getTime(),
   });
   cx.stepLog = call.stepLog;
+  cx.storedTime = options.storedAt ?? now;
   cx.row = new Row(undefined);
   cx.rawState = options.state;
   return cx as unknown as TestCx<State, Resources, Db>;
