@@ -100,6 +100,13 @@ STRUCTS = [
     Struct("Entry", "Entry", "name version value"),
     Struct("EntryQuery", "EntriesRequest", key="str | None = None", map="str | None = None"),
     Response("EntryPage", "EntryPage", "entries more count *"),
+    Struct("OldReader", "OldReaderRequest", "version supported"),
+    # History
+    Struct("StoredChange", "Change"),
+    Response("ChangePage", "ChangePage", "changes more"),
+    Response("PastState", "PastState"),
+    Struct("UpdateItem", "Update"),
+    Response("UpdatePage", "UpdatePage"),
     # Leases
     Struct("Identity", "ClientRequest"),
     Struct("Crash", "CrashRequest"),
@@ -115,6 +122,7 @@ STRUCTS = [
         asked_ms=_ZERO,
     ),
     Response("Grant", "Lease", expires_in_ms=_ZERO),
+    Response("StoredTime", "StoredTime"),
     # Reports
     Struct("AskedRequest", "AskedEvent", "service topic type key data headers"),
     Struct(
@@ -135,6 +143,7 @@ STRUCTS = [
         set="dict[str, Raw] = {}",
         remove="list[str] = []",
     ),
+    Struct("NewChanges", "AppendRequest", "changes version keep"),
     Struct(
         "Outcome",
         "Outcome",

@@ -66,7 +66,7 @@ async def read_until(process: asyncio.subprocess.Process, text: str) -> None:
 )
 def test_the_outbox_the_inbox_and_the_help_for_tests(driver: str, server: Server) -> None:
     output = manage("test django_project.cases --noinput", DRIVER=driver, DATABASE_PORT=server.port)
-    assert "Ran 13 tests" in output
+    assert "Ran 14 tests" in output
 
 
 @pytest.mark.slow

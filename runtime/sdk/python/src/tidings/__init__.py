@@ -59,6 +59,7 @@ from .failure import (
     Suspended,
 )
 from .handle import AskHandle, Handle, Selected
+from .history import BlockingHistoryReader, History, HistoryReader
 from .instance import Instance, lifespan, run, serve
 from .key import Key, join_key, split_key
 from .maps import BlockingKeyMap, BlockingMapReader, KeyMap, Map, MapReader, StateWithEntries
@@ -69,6 +70,7 @@ from .service import Service
 from .settings import VERSION
 from .supervision import Resource
 from .ticket import Ticket
+from .updates import Change, ChangeUpdate, ResetUpdate, StateUpdate, Update
 from .workflow import BlockingWorkflow, Waits, Workflow, WorkflowStepOptions
 
 __version__ = VERSION
@@ -91,11 +93,14 @@ __all__ = [
     "BadTicket",
     "Batch",
     "Batching",
+    "BlockingHistoryReader",
     "BlockingKeyMap",
     "BlockingMapReader",
     "BlockingRunHandle",
     "BlockingWorkflow",
     "Cancelled",
+    "Change",
+    "ChangeUpdate",
     "Client",
     "Cx",
     "DbCx",
@@ -105,6 +110,8 @@ __all__ = [
     "Fatal",
     "FinalError",
     "Handle",
+    "History",
+    "HistoryReader",
     "IdInUse",
     "Instance",
     "Interrupted",
@@ -123,6 +130,7 @@ __all__ = [
     "Refused",
     "Request",
     "RequestFailed",
+    "ResetUpdate",
     "Resource",
     "Retry",
     "RetryIn",
@@ -138,6 +146,7 @@ __all__ = [
     "Service",
     "ServiceError",
     "Skip",
+    "StateUpdate",
     "StateWithEntries",
     "StepCancelled",
     "StepFailed",
@@ -151,6 +160,7 @@ __all__ = [
     "TransactionError",
     "Unavailable",
     "UnreadableState",
+    "Update",
     "Waits",
     "Workflow",
     "WorkflowStepOptions",

@@ -2,10 +2,10 @@
 
 import asyncio
 import threading
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from ._async_socket import AsyncSocket
 from ._blocking_io import complete
@@ -34,6 +34,9 @@ class AsyncTransport(Transport):
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        self._pools.get().spawn(work)
 
     def _over_socket(
         self, node: str, access: Access, request: RawRequest, limit: float
@@ -77,6 +80,7 @@ class _Pool:
         self._http: HttpSession | None = None
         self._all: set[AsyncSocket | HttpSession] = set()
         self._holder: AsyncGenerator[None] | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
 
     def socket(self, nodes: Nodes, node: str, access: Access) -> AsyncSocket:
         socket = self._current.get(node)
@@ -95,7 +99,14 @@ class _Pool:
             self._hold(self._http)
         return self._http
 
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
     async def close(self) -> None:
+        if self._tasks:
+            await asyncio.wait(self._tasks)
         holder = self._holder
         self._current, self._http, self._all, self._holder = {}, None, set(), None
         if holder:

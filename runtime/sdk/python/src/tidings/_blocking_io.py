@@ -13,7 +13,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Coroutine
+from collections.abc import AsyncGenerator, Coroutine, Generator
 from contextlib import ExitStack, suppress
 from http.client import HTTPConnection, HTTPException
 from typing import Any, Self, TypeVar
@@ -42,6 +42,16 @@ def complete(coroutine: Coroutine[Any, Any, _Result]) -> _Result:
     raise AssertionError("a blocking request has waited for an event loop")
 
 
+def iterate(generator: AsyncGenerator[_Result]) -> Generator[_Result]:
+    """Like `complete`, for a generator."""
+    try:
+        with suppress(StopAsyncIteration):
+            while True:
+                yield complete(generator.asend(None))
+    finally:
+        complete(generator.aclose())
+
+
 class BlockingTransport(Transport):
     """Threads can share it. It has as many connections as there have been concurrent requests."""
 
@@ -60,6 +70,9 @@ class BlockingTransport(Transport):
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(max(seconds, 0))
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        complete(work)
 
     async def _over_socket(
         self, node: str, access: Access, request: RawRequest, limit: float

@@ -130,6 +130,10 @@ class Caller:
                 final = FinalError(delivery.given_up.reason, delivery.given_up.error)
                 await self._isolate(self._start, reaction, (event, final, cx))
                 return _outcome_of_failed_read(cx) or cx._ack
+            if handler.key_by_role == "original":
+                # Hooks see the event once, as its copy, and the original key's state is not needed.
+                await self._isolate(self._start, handler.function, (event, cx))
+                return cx._ack
             if state_type := self.plan.state_type:
                 before = _load_state(state_type, row, cx)
             reply = await self._isolate(self._start_in_hooks, handler.function, (event, cx))

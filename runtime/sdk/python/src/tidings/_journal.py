@@ -47,7 +47,7 @@ class Journal:
     def declare(self, plan: Plan) -> None:
         if plan.options["broadcast"] and plan.options["from"] != "latest":
             self._write(f"replay {plan.name}")
-        for handler in [*plan.handlers, *plan.timers.values()]:
+        for handler in [*plan.handlers, *plan.timers.values(), *plan.internal.values()]:
             self._write(f"handler {plan.name} {handler.topic} {handler.event_type or '*'}")
 
     def start(self, service: str, worker: int, event: Delivery) -> None:

@@ -10,6 +10,7 @@ from .errors import Refused
 
 TIMER_TYPE = "tidings.timer.v1"
 ANSWERS_TYPE_PREFIX = "tidings.answers."
+KEYED_TYPE_PREFIX = "tidings.keyed."
 TIMER_TOPIC_PREFIX = "tidings.timers."
 TICK_TOPIC_PREFIX = "tidings.schedules."
 # Only the node may use map and timer names with this prefix.
@@ -24,7 +25,7 @@ EVENTS_BYTES_MAX = 1024 * 1024
 # A node reads no larger body. The rest is capacity for encoding its events.
 _BODY_BYTES_MAX = 3 * EVENTS_BYTES_MAX
 REPLY_BYTES_MAX = 64 * 1024
-# The most entries, keys or answers on one page.
+# The most entries, changes, keys or answers on one page.
 PAGE_ITEMS_MAX = 1000
 
 # The error code of a request whose tokens are all stale.

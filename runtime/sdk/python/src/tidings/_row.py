@@ -89,7 +89,7 @@ class Row:
             self._n_stored, self._writes = {}, {}
         for map, changes in (outcome.maps or {}).items():
             self._apply_writes(map, changes)
-        if outcome.maps or outcome.delete_state:
+        if outcome.maps or outcome.history or outcome.delete_state:
             self._n_changes += 1
 
     def _apply_writes(self, map: str, changes: MapWrites) -> None:

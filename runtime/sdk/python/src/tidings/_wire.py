@@ -248,6 +248,40 @@ class EntryPage(Response):
     state: StoredState | None = None
 
 
+class OldReader(Struct, omit_defaults=True, gc=False):
+    version: int
+    supported: int
+
+
+class StoredChange(Struct, omit_defaults=True, gc=False):
+    number: int
+    position: str
+    time: str
+    version: int
+    value: Raw = ABSENT
+
+
+class ChangePage(Response):
+    changes: list[StoredChange]
+    more: bool
+
+
+class PastState(Response):
+    state: StoredState | None = None
+
+
+class UpdateItem(Struct, omit_defaults=True, gc=False):
+    kind: str
+    number: int
+    position: str
+    change: StoredChange | None = None
+    state: StoredState | None = None
+
+
+class UpdatePage(Response):
+    updates: list[UpdateItem]
+
+
 class Identity(Struct, omit_defaults=True, gc=False):
     id: str
     drain_timeout_ms: int | None = None
@@ -335,6 +369,10 @@ class Grant(Response):
     is_catching_up: bool = False
 
 
+class StoredTime(Response):
+    stored_ms: int
+
+
 class AskedRequest(Struct, omit_defaults=True, gc=False):
     service: str
     topic: str
@@ -369,6 +407,12 @@ class MapWrites(Struct, omit_defaults=True, gc=False):
     remove: list[str] = []
 
 
+class NewChanges(Struct, omit_defaults=True, gc=False):
+    changes: list[Raw]
+    version: int | None = None
+    keep: int | None = None
+
+
 class Outcome(Struct, omit_defaults=True, gc=False):
     token: str
     outcome: OutcomeKind
@@ -376,11 +420,13 @@ class Outcome(Struct, omit_defaults=True, gc=False):
     asks: list[NewAsk] | None = None
     cancel_expiry: bool = False
     cancel_timers: list[str] | None = None
+    copy_to_key: str | None = None
     delay_ms: int | None = None
     delete_state: bool = False
     duration_us: int | None = None
     emit: list[Raw] | None = None
     expire_in_ms: int | None = None
+    history: NewChanges | None = None
     maps: dict[str, MapWrites] | None = None
     reply: Raw | None = None
     reply_is_null: bool = False

@@ -2,25 +2,26 @@
 
 import os
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Mapping
 from datetime import datetime
 from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, overload
 
-from ._blocking_io import BlockingTransport, complete
+from ._blocking_io import BlockingTransport, complete, iterate
 from ._postgres.outbox import Publication
 from ._schemas import BlockingSchemas
 from ._wire import EntryPage, EntryQuery
 from .client import AsyncClient, Published, Scheduled, ServiceRef, name_of_service
 from .duration import Duration
 from .event import Event, RawEvent, Reply, Request
+from .history import BlockingHistoryReader, History, HistoryReader
 from .key import Key, text_of_key
 from .maps import BlockingMapReader, Map, MapReader, Name, Range, StateWithEntries, Value
 from .postgres import BlockingTransaction
 from .run_handle import BlockingRunHandle, RunRef
 from .settings import Settings
 from .state import State
+from .updates import StateUpdate
 
 _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
@@ -71,7 +72,7 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Closes the connections. They also close when the program exits."""
+        """Closes the connections, as the program's exit does. Watches end within 5 s."""
         _close(self._clients)
 
     publish_all = _blocking(AsyncClient.publish_all)
@@ -238,10 +239,7 @@ class Client:
         self, service: str | ServiceRef, prefix: Key = "", *, limit: int | None = None
     ) -> Iterator[tuple[str, Any]]:
         """Yields the keys that start with `prefix` and their states; see `AsyncClient.states`."""
-        states = self._of_process()._states(service, prefix, limit)
-        with suppress(StopAsyncIteration):
-            while True:
-                yield complete(states.asend(None))
+        yield from iterate(self._of_process()._states(service, prefix, limit))
 
     def map(
         self, service: str | ServiceRef, key: Key, map: Map[Name, Value]
@@ -276,6 +274,40 @@ class Client:
     ) -> StateWithEntries[Name, Value, Any]:
         """Reads state and a page of entries atomically; see `AsyncClient.state_with_entries`."""
         return complete(self._of_process().state_with_entries(service, key, map, **selection))
+
+    @overload
+    def history(
+        self, service: ServiceRef[State], key: Key, history: History[Value]
+    ) -> BlockingHistoryReader[Value, State]: ...
+
+    @overload
+    def history(
+        self, service: str, key: Key, history: History[Value]
+    ) -> BlockingHistoryReader[Value, Any]: ...
+
+    def history(
+        self, service: str | ServiceRef, key: Key, history: History[Value]
+    ) -> BlockingHistoryReader[Value, Any]:
+        """Reads or watches a key's changes; see `AsyncClient.history`."""
+        return BlockingHistoryReader(
+            HistoryReader(history, lambda: self._of_process()._open_key(service, key))
+        )
+
+    @overload
+    def watch(
+        self, service: ServiceRef[State], key: Key, *, after: str | int | None = None
+    ) -> Generator[StateUpdate[State]]: ...
+
+    @overload
+    def watch(
+        self, service: str, key: Key, *, after: str | int | None = None
+    ) -> Generator[StateUpdate[Any]]: ...
+
+    def watch(
+        self, service: str | ServiceRef, key: Key, *, after: str | int | None = None
+    ) -> Generator[StateUpdate[Any]]:
+        """Yields a key's state whenever it changes; see `AsyncClient.watch`."""
+        yield from iterate(self._of_process().watch(service, key, after=after))
 
     def _of_process(self) -> AsyncClient:
         pid = os.getpid()

@@ -6,7 +6,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import lru_cache, partial
 from typing import Any, Protocol, Self, Unpack, overload
 from urllib.parse import quote, urlencode
@@ -16,10 +16,13 @@ from msgspec.structs import replace
 
 from . import _tracing, _wire, cancellation
 from ._async_io import AsyncTransport
+from ._key_reader import KeyReader
+from ._old_readers import OldReaderReports
 from ._postgres.outbox import Publication
 from ._protocol import CALLER_HEADER, PAGE_ITEMS_MAX, EndedAsk, check_size
 from ._schemas import AsyncSchemas, Schemas
 from ._transport import Body, Slots, Transport
+from ._watchers import Watchers
 from .cancellation import Cancelled, EventRef
 from .duration import Duration, due_time, millis, seconds
 from .errors import (
@@ -37,12 +40,14 @@ from .errors import (
 )
 from .event import Event, RawEvent, Reply, Request, declaration_of, decode_reply, encode, new_id
 from .failure import Unstorable, describe
+from .history import History, HistoryReader
 from .key import Key, text_of_key, text_of_prefix
 from .maps import Map, MapReader, Name, Range, StateWithEntries, Value
 from .postgres import AsyncTransaction
 from .run_handle import RunHandle, RunRef
 from .settings import Nodes, Settings
 from .state import State, StateType
+from .updates import StateUpdate
 
 _REQUESTS_MAX = 64
 _ASKS_MAX = 256
@@ -102,7 +107,7 @@ def name_of_service(service: str | ServiceRef) -> str:
 
 
 class AsyncClient:
-    """Publishes events, asks for replies, and reads state and map entries.
+    """Publishes events, asks for replies, and reads and watches keyed state.
 
     Example:
         async with tidings.AsyncClient() as client:
@@ -129,6 +134,8 @@ class AsyncClient:
         self._requests = self._transport.slots(_REQUESTS_MAX)
         # Waiting callers must not hold up the handlers for which they wait.
         self._asks = self._transport.slots(_ASKS_MAX)
+        self._watchers = Watchers(partial(self._transport_type, self._transport.nodes))
+        self._old_reader_reports = OldReaderReports(self._transport)
 
     async def __aenter__(self) -> Self:
         return self
@@ -137,8 +144,9 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """Closes the connections."""
+        """Ends all watches, and closes the connections."""
         self._schemas.cancel()
+        await self._watchers.close()
         await self._transport.close()
 
     @overload
@@ -565,7 +573,7 @@ class AsyncClient:
         can pass a composite key as a tuple.
         """
         stored = await self._read_state(name_of_service(service), text_of_key(key), after)
-        return _decode_state(service, stored.version, stored.state)
+        return self._decode_state(service, stored.version, stored.state)
 
     @overload
     def states(
@@ -594,7 +602,7 @@ class AsyncClient:
     async def _states(
         self, service: str | ServiceRef, prefix: Key, limit: int | None
     ) -> AsyncGenerator[tuple[str, Any]]:
-        route, text = f"{_path_of(name_of_service(service))}/state/keys", text_of_prefix(prefix)
+        route, text = f"{_path_of_state(service)}/keys", text_of_prefix(prefix)
         n_left = sys.maxsize if limit is None else limit
         cursor: str | None = ""
         while cursor is not None and n_left > 0:
@@ -602,7 +610,7 @@ class AsyncClient:
             page = await self._request("GET", f"{route}?{urlencode(query)}", None, _wire.KeyPage)
             cursor, n_left = page.cursor, n_left - len(page.keys)
             for it in page.keys:
-                yield it.key, _decode_state(service, it.version, it.state)
+                yield it.key, self._decode_state(service, it.version, it.state)
 
     def map(
         self, service: str | ServiceRef, key: Key, map: Map[Name, Value]
@@ -640,12 +648,77 @@ class AsyncClient:
         limit = PAGE_ITEMS_MAX if query.limit is None else query.limit
         query.with_state, query.limit = True, max(1, min(limit, PAGE_ITEMS_MAX))
         page = await self._read_entries(name_of_service(service), text_of_key(key), map.name, query)
+        stored = page.state
         return StateWithEntries(
-            _decode_state(service, page.state.version, page.state.value) if page.state else None,
+            self._decode_state(service, stored.version, stored.value) if stored else None,
             [(map._name_of(it.name), map._load(it).state) for it in page.entries[:limit]],
             n_entries=page.count,
             has_more=page.more or len(page.entries) > limit,
         )
+
+    @overload
+    def history(
+        self, service: ServiceRef[State], key: Key, history: History[Value]
+    ) -> HistoryReader[Value, State]: ...
+
+    @overload
+    def history(
+        self, service: str, key: Key, history: History[Value]
+    ) -> HistoryReader[Value, Any]: ...
+
+    def history(
+        self, service: str | ServiceRef, key: Key, history: History[Value]
+    ) -> HistoryReader[Value, Any]:
+        """Reads or watches a key's changes: `await client.history(auctions, "7", BIDS).range()`."""
+        return HistoryReader(history, partial(self._open_key, service, key))
+
+    @overload
+    def watch(
+        self, service: ServiceRef[State], key: Key, *, after: str | int | None = None
+    ) -> AsyncGenerator[StateUpdate[State]]: ...
+
+    @overload
+    def watch(
+        self, service: str, key: Key, *, after: str | int | None = None
+    ) -> AsyncGenerator[StateUpdate[Any]]: ...
+
+    def watch(
+        self, service: str | ServiceRef, key: Key, *, after: str | int | None = None
+    ) -> AsyncGenerator[StateUpdate[Any]]:
+        """Yields a key's current state, and then its latest state whenever that changes.
+
+        Example:
+            async for update in client.watch(auctions, "7"):
+                print(update.state)
+
+        It may skip intermediate states, but never yields an older one. It resumes and ends like
+        `HistoryReader.watch`, which also yields every change.
+        """
+        return self._open_key(service, key).watch(after, None)
+
+    def _open_key(self, service: str | ServiceRef, key: Key) -> KeyReader:
+        state_type = _state_type_of(service)
+        return KeyReader(
+            _path_of_state(service),
+            text_of_key(key),
+            self._request,
+            self._watchers,
+            state_type.adapter if state_type else None,
+            partial(self._decode_state, service),
+        )
+
+    def _decode_state(
+        self, service: str | ServiceRef, version: int | None, stored: msgspec.Raw
+    ) -> Any:
+        if version is None or not stored:
+            return None
+        state_type = _state_type_of(service)
+        if state_type is None:
+            return json.loads(bytes(stored))
+        if version > state_type.version:
+            report = _wire.OldReader(version, state_type.version)
+            self._old_reader_reports.send(_path_of_state(service), report)
+        return state_type.decode(version, bytes(stored))
 
     async def _read_state(self, service: str, key: str, after: Published | None) -> _wire.KeyState:
         query = {"key": key} | ({"after": f"{after.topic}@{after.offset}"} if after else {})
@@ -677,8 +750,16 @@ class AsyncClient:
         timeout: float | None = None,
     ) -> _wire.EntryPage:
         body = _encoder.encode(replace(query, key=key, map=map))
-        path = f"{_path_of(service)}/state/entries"
+        path = f"{_path_of_state(service)}/entries"
         return await self._request("POST", path, body, _wire.EntryPage, timeout)
+
+    async def _read_stored_time(
+        self, service: str, event: _wire.Delivery, timeout: float
+    ) -> datetime:
+        query = urlencode({"event": f"{event.topic}@{event.offset}"})
+        path = f"{_path_of(service)}/stored-time?{query}"
+        found = await self._request("GET", path, None, _wire.StoredTime, timeout)
+        return datetime.fromtimestamp(found.stored_ms / 1000, UTC)
 
     async def _read_answers(
         self, service: str, ended: EndedAsk, start: int, timeout: float
@@ -771,15 +852,16 @@ class AsyncClient:
             raise
 
 
-def _decode_state(service: str | ServiceRef, version: int | None, stored: msgspec.Raw) -> Any:
-    if version is None or not stored:
-        return None
-    state_type = None if isinstance(service, str) else service.state_type
-    return state_type.decode(version, bytes(stored)) if state_type else json.loads(bytes(stored))
+def _state_type_of(service: str | ServiceRef) -> StateType | None:
+    return None if isinstance(service, str) else service.state_type
 
 
 def _path_of(service: str) -> str:
     return f"/v1/services/{quote(service, safe='')}"
+
+
+def _path_of_state(service: str | ServiceRef) -> str:
+    return f"{_path_of(name_of_service(service))}/state"
 
 
 @lru_cache(maxsize=1024)

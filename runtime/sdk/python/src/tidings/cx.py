@@ -31,6 +31,7 @@ from ._wire import (
     EntryPage,
     EntryQuery,
     NewAsk,
+    NewChanges,
     Outcome,
     Progress,
     ReplyLater,
@@ -45,6 +46,7 @@ from .duration import Duration, due_time, millis
 from .errors import Refused, ServiceError, Unavailable, UnreadableState
 from .event import Event, RawEvent, Request, encode, reply_type_of
 from .failure import Interrupted, UnlistedRequest, Unstorable
+from .history import History
 from .key import Key
 from .maps import BlockingKeyMap, KeyMap, Map, Name, Value
 from .state import State
@@ -134,8 +136,8 @@ class StepOptions(TypedDict, total=False):
 class Cx(Generic[State, Db]):
     """The context of one delivery. In a stateful service, annotate it as `Cx[YourState]`.
 
-    Emitted events, state changes, map entries, timers, asks and replies take effect only if the
-    handler returns. They commit atomically with the ack.
+    Emitted events, state, map entries, appended changes, timers, asks and replies take effect only
+    if the handler returns. They commit atomically with the ack.
 
     In a service with a database, annotate it with the type of `db`, as in `DbCx[AsyncSession]`.
     """
@@ -153,6 +155,7 @@ class Cx(Generic[State, Db]):
         "_scope",
         "_state",
         "_steps",
+        "_stored_at",
         "_task",
         "_threads",
         "_tickets",
@@ -176,6 +179,7 @@ class Cx(Generic[State, Db]):
         self._threads: set[int] = set()
         self._tickets: dict[str, ReplyLater] = {}
         self._drafts: dict[str, MapDraft] = {}
+        self._stored_at: datetime | None = None
         # It decides the outcome, whatever the handler has made of it.
         self._failed_read: Exception | None = None
 
@@ -443,6 +447,19 @@ class Cx(Generic[State, Db]):
         """Returns the cluster time. In a test, `advance` moves it forward."""
         return self._scope.now()
 
+    async def stored_at(self) -> datetime:
+        """Returns when the cluster stored the event. Use it to check a deadline.
+
+        Unlike `time`, no publisher can choose it. Unlike `now`, it does not move with an outage.
+        The first call costs a request. If that fails, the event is redelivered without using an
+        attempt, even if the handler catches the error.
+        """
+        return await self._read_stored_time(is_blocking=False)
+
+    def blocking_stored_at(self) -> datetime:
+        """Like `stored_at`, for `def` handlers."""
+        return complete(self._read_stored_time(is_blocking=True))
+
     def emit(
         self,
         event: Event | RawEvent,
@@ -607,15 +624,34 @@ class Cx(Generic[State, Db]):
         """Like `map`, but with blocking reads, for `def` handlers."""
         return BlockingKeyMap(self._open_map(map, is_blocking=True))
 
+    def append(self, history: History[Value], change: Value) -> None:
+        """Appends a change to this key's history. It commits with the state, and is then numbered.
+
+        A change is limited to 128 KiB of JSON, and counts toward the 1 MiB that a call can write.
+        Steps and workflows cannot append.
+        """
+        ack, changes = self._stateful_ack("appends to the history"), history._changes
+        if self._delivery.activation:
+            raise Unstorable("a workflow cannot append to the history; emit an event to a handler")
+        if ack.history and ack.history.version != changes.version:
+            raise Unstorable("one call has appended changes of two versions")
+        encoded = msgspec.Raw(changes.encode(change, None))
+        if ack.history is None:
+            ack.history = NewChanges([], changes.version)
+        ack.history.changes.append(encoded)
+        ack.history.keep = history.keep
+
     def delete_state(self) -> None:
         """Deletes the state, even if the handler changes it, and all entries and timers so far.
 
-        Answers to open asks still arrive, and workflow runs are kept.
+        It also deletes the history, so a later `append` begins again at number 1. Answers to open
+        asks still arrive, and workflow runs are kept.
         """
         ack = self._stateful_ack(CHANGES_STATE)
         ack.delete_state = True
         ack.timers = ack.timers_at = ack.cancel_timers = ack.expire_in_ms = None
         ack.cancel_expiry = False
+        ack.history = None
         self._drafts.clear()
 
     def set_timer(self, name: str, delay: Duration) -> None:
@@ -638,7 +674,7 @@ class Cx(Generic[State, Db]):
         ack.cancel_timers = [*(ack.cancel_timers or ()), name]
 
     def expire_in(self, delay: Duration) -> None:
-        """Deletes this key's state, entries and timers after `delay`, without calling a handler."""
+        """Deletes this key's state, entries, history and timers after `delay`, without a call."""
         ack = self._stateful_ack("changes a timer")
         ack.expire_in_ms = millis(delay)
         ack.cancel_expiry = False
@@ -741,6 +777,13 @@ class Cx(Generic[State, Db]):
         self._check_stateful()
         return KeyMap(map, fetch, self)
 
+    async def _read_stored_time(self, is_blocking: bool) -> datetime:
+        if self._stored_at is None:
+            with self._reading():
+                read = self._reader(is_blocking)._read_stored_time
+                self._stored_at = await read(self.service, self._delivery, self._read_timeout())
+        return self._stored_at
+
     def _draft_of(self, map: str) -> MapDraft:
         self._open_ack()
         return self._drafts.setdefault(map, MapDraft())
@@ -782,7 +825,8 @@ class Cx(Generic[State, Db]):
     def _check_stateful(self) -> None:
         if not hasattr(self, "_state"):
             raise Unstorable(
-                "only the handlers of a Service with `state=` have state, maps, timers and asks"
+                "only the handlers of a Service with `state=` have state, maps, timers and asks, "
+                "or a history"
             )
 
     def _check_outside_step(self, action: str) -> None:

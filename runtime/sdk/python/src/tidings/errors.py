@@ -20,7 +20,7 @@ class TransactionError(TidingsError):
 
 
 class UnreadableState(TidingsError):
-    """A stored state or entry is newer than this program supports, or does not match its type."""
+    """A state, entry or change is newer than this program supports, or does not match its type."""
 
 
 class BadTicket(TidingsError, ValueError):

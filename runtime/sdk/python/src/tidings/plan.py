@@ -157,6 +157,8 @@ class Handler:
     takes_tombstones: bool = False
     # For these events, the node's activation decides whose function runs.
     workflow_role: WorkflowRole | None = None
+    # With `key_by`, the original's handler only chooses the key of the copy.
+    key_by_role: Literal["original", "copy"] | None = None
 
     @property
     def max_silence(self) -> float:
@@ -168,7 +170,7 @@ class Handler:
         """The argument of the function. Raises an exception if the payload does not fit."""
         is_deleted = self.takes_tombstones and is_tombstone(delivery)
         event = None if is_deleted else self.parse(payload_of(delivery))
-        if delivery.unchecked_key:
+        if delivery.unchecked_key and not self.key_by_role:
             check_bridged_key(delivery, event)
         return event
 
@@ -236,7 +238,7 @@ class Plan:
     handlers: list[Handler] = field(default_factory=list)
     # By the name of the timer. `None` takes all other names.
     timers: dict[str | None, Handler] = field(default_factory=dict)
-    # The handlers of answers, by event type.
+    # The handlers of answers and of keyed copies, by event type.
     internal: dict[str | None, Handler] = field(default_factory=dict)
     answered_types: dict[str, frozenset[str]] = field(default_factory=dict)
     reactions: dict[Model, Function] = field(default_factory=dict)

@@ -12,6 +12,7 @@ from pydantic import TypeAdapter
 from ._answer_reader import AnswersType, parse_ended_ask
 from ._consumer import Consumer
 from ._decimals import parser_of
+from ._key_by import KeyBy, add_keyed_handler
 from ._protocol import ANSWERS_TYPE_PREFIX, TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX, TIMER_TYPE
 from ._signature import bind, event_of, name_of
 from .cancellation import EventRef
@@ -153,7 +154,12 @@ class Service(Generic[State]):
 
     @overload
     def on(
-        self, /, *, topic: str | None = None, **options: Unpack[HandlerOptions]
+        self,
+        /,
+        *,
+        topic: str | None = None,
+        key_by: KeyBy | None = None,
+        **options: Unpack[HandlerOptions],
     ) -> Callable[[_Function], _Function]: ...
 
     def on(
@@ -162,6 +168,7 @@ class Service(Generic[State]):
         /,
         *,
         topic: str | None = None,
+        key_by: KeyBy | None = None,
         **options: Unpack[HandlerOptions],
     ) -> Any:
         """Registers a handler. Its first parameter's annotation determines the event type.
@@ -178,6 +185,10 @@ class Service(Generic[State]):
         The handler takes `(event, cx)`, `(event)` or `(batch: Batch[YourEvent])`. A plain `def`
         runs in a thread. `topic` overrides the event type's topic, and can be a pattern.
 
+        In a stateful service, `key_by` chooses the key whose state the handler gets, as in
+        `key_by=lambda sale: sale.bidder`. If it returns `None`, the event is skipped. It does not
+        apply to requests, answers or batches.
+
         With the annotation `Answers[YourRequest]`, the handler receives the answers to `cx.ask`.
 
         A tombstone, which deletes its key in Kafka, is skipped. With the annotation
@@ -192,6 +203,8 @@ class Service(Generic[State]):
                     f"annotate the first parameter of {name_of(function)} with its event"
                 )
             if isinstance(model, AnswersType):
+                if key_by is not None:
+                    raise _misplaced_key_by(function)
                 self._add_answers(function, model, topic, options)
                 return function
             declared = declaration_of(model)
@@ -200,7 +213,10 @@ class Service(Generic[State]):
                 bound, topic or declared.topic, declared.type, model, is_batch, options
             )
             handler = replace(handler, takes_tombstones=annotation.takes_tombstones)
-            self._open_plan().add_handler(handler)
+            if key_by is None:
+                self._open_plan().add_handler(handler)
+            else:
+                add_keyed_handler(self._open_plan(), handler, key_by)
             return function
 
         return add(function) if function else add
@@ -552,6 +568,8 @@ class Service(Generic[State]):
         is_batch: bool,
         options: HandlerOptions,
     ) -> Handler:
+        if "key_by" in options:
+            raise _misplaced_key_by(function.call)
         if unknown := options.keys() - HandlerOptions.__optional_keys__:
             raise PlanError(f"a handler has no option {min(unknown)!r}")
         self._check_fits_database(function)
@@ -567,6 +585,13 @@ def _parser_of(model: Any) -> Callable[[bytes], object]:
     if isinstance(model, AnswersType):
         return parse_ended_ask
     return AnyEvent if model is AnyEvent else parser_of(model)
+
+
+def _misplaced_key_by(function: Callable[..., Any]) -> PlanError:
+    return PlanError(
+        f"{name_of(function)} cannot use key_by, which is not for catch-alls, timers, schedules "
+        "or answers"
+    )
 
 
 def _names(names: Iterable[str]) -> list[str]:

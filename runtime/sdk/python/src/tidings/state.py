@@ -1,4 +1,4 @@
-"""The types of states and entries, with their versions and their migrations."""
+"""The types of states, entries and changes, with their versions and their migrations."""
 
 import json
 from collections.abc import Callable
@@ -60,12 +60,13 @@ class Change(Generic[State]):
 
 @dataclass(frozen=True, slots=True)
 class StoredType(Generic[State]):
-    """Converts between stored JSON and its value. `noun` is `state` or `entry`."""
+    """Converts between stored JSON and its value. `noun` is `state`, `entry` or `change`."""
 
     adapter: TypeAdapter[State]
     version: int
     upgrade: Callable[[int, Any], State] | None
     noun: str
+    bytes_max: int = field(default=_STATE_BYTES_MAX, kw_only=True)
     _exact: ExactTexts = field(default_factory=ExactTexts, init=False, repr=False, compare=False)
 
     def load(self, version: int, stored: bytes) -> Loaded[State]:
@@ -117,9 +118,9 @@ class StoredType(Generic[State]):
         following = None if before.unknown else Loaded(copy, known)
         if known == before.unchanged:
             return Change(None, following)
-        if len(stored) > _STATE_BYTES_MAX:
+        if len(stored) > self.bytes_max:
             raise Unstorable(
-                f"the new {self.noun} has {len(stored)} bytes; the limit is {_STATE_BYTES_MAX}"
+                f"the new {self.noun} has {len(stored)} bytes; the limit is {self.bytes_max}"
             )
         return Change(stored, following)
 

@@ -46,6 +46,7 @@ from .duration import Duration, millis
 from .errors import AskTimeout, Refused, ServiceError, TidingsError
 from .event import AnyEvent, Event, RawEvent, Request, declaration_of, reply_type_of
 from .failure import Fatal, StepCancelled, StepFailed, describe
+from .history import History
 from .instance import Instance, Runnable
 from .maps import Map, Name, Value
 from .run_handle import RunRef
@@ -374,6 +375,7 @@ class TestCx(Cx[State, Db]):
 
     The maps are in memory, and `maps` populates them, as in `{OPEN: {"7": OpenOrder()}}`. For an
     answer handler, build the argument with `Answers([Answer(request, reply)], context=...)`.
+    `stored_at` defaults to `now`.
 
     `steps` holds the results recorded by earlier attempts, with a `Fatal` for each failed step, so
     `TestCx(steps=cx.steps)` simulates the next attempt after `cx`. Call a `def` handler with steps
@@ -406,6 +408,7 @@ class TestCx(Cx[State, Db]):
         attempt: int = 1,
         headers: Mapping[str, str] | None = None,
         now: datetime | None = None,
+        stored_at: datetime | None = None,
         steps: Mapping[str, object] | None = None,
         cancelling: bool = False,
     ) -> None:
@@ -432,6 +435,7 @@ class TestCx(Cx[State, Db]):
         self._memory = MemoryHost(delivery.id, records=records, is_cancelling=cancelling)
         scope = Scope("test", None, 0, lambda _name: True, None, set(), db)
         super().__init__(delivery, scope, self._memory)
+        self._stored_at = stored_at or self._now
         self.cancellations: list[RecordedCancellation] = []
         if state is not None:
             self._state, self._row = state, Row(key, StoredState(1))
@@ -489,6 +493,12 @@ class TestCx(Cx[State, Db]):
     def entries(self, map: Map[Name, Value]) -> dict[Name, Value]:
         """Returns all of a map's entries, in order."""
         return dict(self.blocking_map(map).range())
+
+    def changes(self, history: History[Value]) -> list[Value]:
+        """Returns the changes that the handler has appended, in order."""
+        appended, changes = self._ack.history, history._changes
+        encoded = appended.changes if appended else []
+        return [changes.decode(changes.version, bytes(change)) for change in encoded]
 
     @property
     def timers(self) -> dict[str, timedelta | None]:

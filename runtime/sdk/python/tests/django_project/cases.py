@@ -423,6 +423,19 @@ class Captured(TestCase):
             self.assertEqual(client.ask(service, Add(by=3)), 5)
             self.assertRaises(tidings.RequestFailed, client.ask, service, Add())
 
+    def test_a_keyed_handler_gets_its_key_and_the_stored_time(self) -> None:
+        tally, seen = tidings.Service("tally", state=int), []
+
+        @tally.on(key_by=lambda job: job.action or None)
+        def count(job: Job, cx: tidings.Cx[int]) -> None:
+            cx.state += 1
+            seen.append((cx.key, cx.state, cx.blocking_stored_at() == cx.time))
+
+        with capture_events() as events:
+            client.publish_all([Job(action="x"), Job(), Job(key="b", action="x")])
+            events.deliver(tally)
+        self.assertEqual(seen, [("x", 1, True), ("x", 2, True)])
+
     def test_handlers_keep_their_hooks_and_their_states(self) -> None:
         counter, seen = tidings.Service("counter", state=int), []
 

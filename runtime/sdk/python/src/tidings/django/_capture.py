@@ -15,11 +15,13 @@ import msgspec
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.test import TestCase
+from msgspec.structs import replace
 
 from .. import _django, cancellation
 from .._call import Caller
 from .._postgres import with_django
 from .._postgres.outbox import to_rows
+from .._protocol import KEYED_TYPE_PREFIX, TIMER_TOPIC_PREFIX
 from .._row import Row
 from .._step_testing import MemoryHost, StepProbe
 from .._wire import Cancellation, Delivery, NewEvent, Outcome, StoredState, TopicOffset
@@ -230,6 +232,9 @@ class CapturedEvents:
             delivery = _delivery_of(record, has_steps=bool(host.records))
             with suppress(_Released):
                 outcome = self._attempt(service, delivery, host)
+                if key := outcome.copy_to_key:
+                    delivery = _keyed_copy_of(delivery, service, key)
+                    outcome = self._attempt(service, delivery, host)
                 record.handled_by.add(service.name)
                 return delivery, outcome
 
@@ -319,6 +324,9 @@ class _Client:
 
     def __getattr__(self, name: str) -> Any:
         raise AttributeError(f"client.{name} needs a node; use live_node, not capture_events")
+
+    def _of_process(self) -> "_AsyncClient":
+        return _AsyncClient(self)
 
     def record_on_commit(self, event: NewEvent, using: str | None) -> None:
         if not self._events._find(event):
@@ -450,6 +458,9 @@ class _AsyncClient:
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
         return sync_to_async(getattr(self._client, name))
 
+    async def _read_stored_time(self, service: str, event: Delivery, timeout: float) -> datetime:
+        return datetime.fromisoformat(event.time)
+
     async def start_workflow(self, *arguments: Any, **options: Any) -> RunHandle[Any]:
         started = await sync_to_async(self._client.start_workflow)(*arguments, **options)
         return RunHandle(cast(Any, self), started._run)
@@ -531,6 +542,11 @@ def _delivery_of(record: _Record, has_steps: bool) -> Delivery:
         ticket=made_up_text(),
         asked_ms=round(time() * 1000),
     )
+
+
+def _keyed_copy_of(original: Delivery, service: Service[Any], key: str) -> Delivery:
+    topic, keyed_type = TIMER_TOPIC_PREFIX + service.name, KEYED_TYPE_PREFIX + original.type
+    return replace(original, topic=topic, type=keyed_type, key=key)
 
 
 def _reraise(error: BaseException) -> None:
