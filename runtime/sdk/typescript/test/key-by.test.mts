@@ -5,6 +5,7 @@ import { test } from "node:test";
 import { type Key, event, service } from "tidings";
 import { testNode } from "tidings/testing";
 import { z } from "zod";
+import { ScriptedNode, add } from "./scripted-node.mts";
 import { Add, COUNT, Noted, recordingLogger } from "./support.mts";
 
 const Observed = Add.withoutReply();
@@ -57,6 +58,36 @@ test("the copy has the original's headers and stored time, and the handler's opt
   await node.advance("1m");
   const call = ["a", "tidings.keyed.noted.v1", "acme", true];
   assert.deepEqual(calls, [call, call, "a"]);
+});
+
+test("the original only names the new key, whatever its own key and state are", async (t) => {
+  const node = await ScriptedNode.listen(t);
+  const keyBy = ({ by }: { by: number }) => by || undefined;
+  const add2 = (fields: object) => add("a", 2, { unchecked_key: "subject", ...fields });
+  node.start(
+    service("totals", COUNT).on(Observed, ({ by }, cx) => (cx.state += by), {
+      keyBy,
+      priority: "low",
+    }),
+  );
+  node.grantApart(
+    add2({ key: "bridged", state: { version: 9, value: "unreadable" } }),
+    add("b", 0),
+    add2({ topic: "tidings.timers.totals", type: "tidings.keyed.add.v1", key: "2" }),
+  );
+  assert.deepEqual(await node.settled(), ["ack", "ack", "ack"]);
+  assert.deepEqual(
+    node.outcomes.map(({ copy_to_key, state }) => [copy_to_key, state]),
+    [
+      ["2", undefined],
+      [undefined, undefined],
+      [undefined, 2],
+    ],
+  );
+  assert.deepEqual(node.subscriptions[0]!.body.plan.handlers, [
+    { topic: "counts", type: "add.v1", priority: "low" },
+    { type: "tidings.keyed.add.v1", priority: "low" },
+  ]);
 });
 
 test("an event with an impossible key becomes a dead letter that says why", async (t) => {
