@@ -74,15 +74,28 @@ fn a_request_is_compared_with_a_publish() {
 /// The command fails unless each change finds its entry, and each request of an ask gets a reply.
 #[test]
 #[ignore = "acceptance"]
-fn large_maps_and_asks_are_compared_with_small_ones() {
-    let mut sizes = relaxed(tidings("bench sizes --entries 30 --requests 200 --events 1 -o json"));
+fn large_maps_asks_and_histories_are_compared_with_small_ones() {
+    let mut sizes = relaxed(tidings(
+        "bench sizes --entries 30 --requests 200 --changes 300 --events 1 -o json",
+    ));
     let result = sizes.current_dir(Folder::new().path()).json();
-    for (operation, large) in [("change", 30), ("request", 200)] {
+    for (operation, large) in [("change", 30), ("request", 200), ("append", 300), ("page", 300)] {
         let compared = &result[operation];
         assert_eq!(compared["large"], large);
         let ratio = figure(compared, "large_cpu_us") / figure(compared, "small_cpu_us");
         assert!(ratio > 0.0 && (figure(compared, "ratio") - ratio).abs() < 0.01, "{result}");
     }
+}
+
+/// The command fails if a watcher misses a change.
+#[test]
+#[ignore = "acceptance"]
+fn changes_are_timed_until_they_reach_their_watchers() {
+    let mut watch = relaxed(tidings("bench watch --watchers 20 --keys 3 --events 10 -o json"));
+    let result = watch.current_dir(Folder::new().path()).json();
+    assert_eq!([&result["watchers"], &result["streams"], &result["keys"]], [20, 20, 3]);
+    let ratio = figure(&result, "p50_us") / figure(&result, "reply_p50_us");
+    assert!(ratio > 0.0 && (figure(&result, "p50_in_replies") - ratio).abs() < 0.01, "{result}");
 }
 
 mod slow {

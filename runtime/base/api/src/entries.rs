@@ -55,8 +55,8 @@ pub struct EntriesRequest {
     pub limit: Option<usize>,
     /// For a handler: the `revision` that came with its event. Returns 409 if the entries have changed since.
     pub revision: Option<String>,
-    /// With `revision`: how many acks with `maps` or `delete_state` the client has made for this key since that
-    /// revision. The page may reflect any prefix of those acks, so the client applies all of them on top of it.
+    /// With `revision`: how many acks with `maps`, `history` or `delete_state` the client has made for this key since
+    /// that revision. The page may reflect any prefix of those acks, so the client applies all of them on top of it.
     #[serde(default, deserialize_with = "null_as_default")]
     pub changes: u32,
     /// Whether to also return the key's state, from the same snapshot as the entries.

@@ -12,6 +12,7 @@ use crate::dead_letters::DeadLetterReason;
 use crate::entries::MapChangeRequest;
 use crate::events::EventInfo;
 use crate::fields::{is_false, null_as_default};
+use crate::history::AppendRequest;
 use crate::plan::PlanRequest;
 use crate::work::ReportedRunning;
 
@@ -290,6 +291,12 @@ pub struct ReportedOutcome {
         skip_serializing_if = "BTreeMap::is_empty"
     )]
     pub maps: BTreeMap<String, MapChangeRequest>,
+    /// Only with `ack`: changes for the key's history. With `delete_state`, they begin a new history.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<Box<AppendRequest>>,
+    /// Only with `ack`: delivers the event to this service again under this key, with the type `tidings.keyed.TYPE`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_to_key: Option<String>,
     /// Only with `ack`: the key's new state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
@@ -350,6 +357,8 @@ impl ReportedOutcome {
             asks: Vec::new(),
             dead_letters: Vec::new(),
             maps: BTreeMap::new(),
+            history: None,
+            copy_to_key: None,
             state: None,
             state_is_null: false,
             delete_state: false,
@@ -372,6 +381,7 @@ impl ReportedOutcome {
 
     fn changes_row(&self) -> bool {
         self.state.is_some()
+            || self.history.is_some()
             || self.state_is_null
             || self.delete_state
             || !self.timers.is_empty()
@@ -394,6 +404,7 @@ impl ReportedOutcome {
             || !self.asks.is_empty()
             || !self.dead_letters.is_empty()
             || self.turn.is_some()
+            || self.copy_to_key.is_some()
     }
 }
 

@@ -39,6 +39,7 @@ mod events;
 mod fields;
 
 mod frames;
+mod history;
 mod instances;
 pub mod json;
 mod leases;
@@ -87,6 +88,7 @@ pub use erasures::*;
 pub use events::*;
 pub use fields::*;
 pub use frames::*;
+pub use history::*;
 pub use instances::*;
 pub use leases::*;
 pub use plan::*;

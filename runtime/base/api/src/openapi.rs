@@ -323,6 +323,7 @@ fn path_parameter(name: &str) -> Value {
         "client" => "The `id` that the client sends in its lease requests.",
         "name" => "The name of a credential or a schedule.",
         "node" => "The name of a node, such as `n2`.",
+        "number" => "The number of a change.",
         "offset" => "An offset, or `PARTITION:OFFSET` for a topic at a broker.",
         "topic" => "The name of a topic.",
         "type" => "An event type with its version.",

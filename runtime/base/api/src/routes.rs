@@ -12,8 +12,9 @@ use crate::endpoint::{Endpoint, HasBody, Permission, routes};
 use crate::{
     activations::*, asks::*, backup::*, bridges::*, cancellations::*, cell_list::*, cells::*,
     chain::*, cluster::*, credentials::*, dead_letters::*, entries::*, erasures::*, events::*,
-    fields::*, instances::*, leases::*, problem::*, publish::*, request::*, runs::*, schedules::*,
-    schemas::*, services::*, state::*, steps::*, supervisors::*, test_mode::*, topics::*, work::*,
+    fields::*, history::*, instances::*, leases::*, problem::*, publish::*, request::*, runs::*,
+    schedules::*, schemas::*, services::*, state::*, steps::*, supervisors::*, test_mode::*,
+    topics::*, work::*,
 };
 
 // The gateway searches the table from the top, so the routes of publishers and consumers come first.
@@ -82,6 +83,9 @@ routes! {
         /// longer exists.
         ReadAnswers(service, ask) = GET "/v1/services/{service}/asks/{ask}/answers" for KeyReader,
             query AnswerPageQuery => 200, json AnswerPage;
+        /// Show when one of the service's events was stored. For a keyed copy, it is the time of the original.
+        ShowStoredTime(service) = GET "/v1/services/{service}/stored-time" for Member,
+            query SettledQuery => 200, json StoredTimeInfo;
         /// Report that a client is draining or has stopped.
         StopClient(client) = POST "/v1/clients/{client}" for Credential, body StopClientRequest => 200, json EmptyResult;
     }
@@ -155,6 +159,22 @@ routes! {
         /// need a body.
         ReadEntries(service) = POST "/v1/services/{service}/state/entries" for KeyReader,
             body EntriesRequest => 200, json EntryPage;
+        /// Read a page of the changes in a key's history.
+        ReadChanges(service) = GET "/v1/services/{service}/state/history" for KeyReader,
+            query ChangesQuery => 200, json ChangePage;
+        /// Rebuild the state that was committed together with a change. Returns 404 if the history does not have it.
+        ShowPastState(service, number) = GET "/v1/services/{service}/state/history/{number}" for KeyReader,
+            query KeyQuery => 200, json PastStateInfo;
+        /// Watch a key as server-sent events. Each event's name is the `kind` of an update, its ID is the `position`,
+        /// and its data is the update as JSON.
+        WatchKey(service) = GET "/v1/services/{service}/state/watch" for KeyReader,
+            query WatchQuery => 200, raw "text/event-stream";
+        /// Wait up to 5 s for a watched key's next updates. Unlike a stream, many of these requests can share a socket.
+        WaitForUpdates(service) = GET "/v1/services/{service}/state/updates" for KeyReader,
+            query WatchQuery => 200, json UpdatePage;
+        /// Report that the caller has read a state that is too new for it. The status shows this for a minute.
+        ReportOldReader(service) = POST "/v1/services/{service}/state/old-readers" for KeyReader,
+            body OldReaderRequest => 200, json EmptyResult;
         /// List keys with their states.
         ListStates(service) = GET "/v1/services/{service}/state/keys" for KeyReader,
             query KeyPageQuery => 200, json KeyStatePage;

@@ -4,11 +4,13 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use tidings_types::layout::history::HISTORY_MAP;
 use tidings_types::layout::row::{Row, RowTimer};
 
 use crate::asks::AskInfo;
 use crate::entries::MapInfo;
 use crate::fields::{is_false, null_as_default};
+use crate::history::KeyHistoryInfo;
 use crate::open_enum::open_enum;
 use crate::side_effects::SideEffectInfo;
 use crate::text::time_text;
@@ -92,6 +94,9 @@ pub struct KeyStateInfo {
     /// The key's non-empty maps. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub maps: Vec<MapInfo>,
+    /// Absent if the key has no history.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<KeyHistoryInfo>,
     /// The key's oldest open asks, at most 100. Absent if there are none, or if `with_asks` is not set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub asks: Vec<AskInfo>,
@@ -211,7 +216,7 @@ pub struct ReadStateQuery {
     pub with_asks: bool,
 }
 
-/// The event to wait for.
+/// One of the service's events.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -220,7 +225,7 @@ pub struct SettledQuery {
     pub event: String,
 }
 
-/// The key whose state is changed.
+/// The key whose state is meant.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -285,7 +290,9 @@ pub struct ResetRequest {
 
 impl KeyStateInfo {
     /// Describes the row of a key.
-    pub fn new(key: &[u8], Row { version, mut timers, state, maps, .. }: Row) -> Self {
+    pub fn new(key: &[u8], row: Row) -> Self {
+        let Row { version, mut timers, state, mut maps, history, .. } = row;
+        maps.retain(|map| map.name != HISTORY_MAP);
         timers.sort_by_key(|timer| timer.due_ms);
         let json: Option<Box<RawValue>> = serde_json::from_slice(&state).ok();
         Self {
@@ -296,6 +303,7 @@ impl KeyStateInfo {
             bytes: state.len() as u64,
             timers: timers.into_iter().map(|timer| TimerInfo::new(key, timer)).collect(),
             maps: maps.into_iter().map(MapInfo::from).collect(),
+            history: history.map(KeyHistoryInfo::from),
             asks: Vec::new(),
         }
     }

@@ -5,7 +5,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::TopicId;
-pub use crate::layout::erasure_scope::{ErasureCut, ErasureScope, KeyDigest};
+pub use crate::layout::erasure_scope::{ErasureCut, ErasureScope};
+pub use crate::layout::key_digest::KeyDigest;
+use crate::layout::keyed_copy::CopiedFrom;
 use crate::layout::records::Event;
 use crate::offset::LogIndex;
 
@@ -36,6 +38,11 @@ pub struct Erasure {
     pub ts_ms: u64,
     /// Whether the nodes wipe their files at once.
     pub is_urgent: bool,
+}
+
+/// The hashes of the keys whose erasure may erase an event: its own, and for a keyed copy that of its original.
+pub fn erased_by(event: &Event) -> impl Iterator<Item = u64> + use<> {
+    [event.key_hash].into_iter().chain(CopiedFrom::of(event).map(|original| original.key.hash))
 }
 
 impl Erasure {

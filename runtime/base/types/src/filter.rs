@@ -10,6 +10,7 @@ use crate::ask::is_answers_type;
 use crate::credential::TopicPattern;
 use crate::event::{EXPIRY_TYPE, is_timer_type, kind_without_version};
 use crate::id::TypeHash;
+use crate::layout::keyed_copy::is_keyed_type;
 use crate::limits::{GROUP_PATTERNS_MAX, GROUP_TYPES_MAX, ID_BYTES_MAX};
 
 /// Stands for the type of a catch-all wherever people read or write one.
@@ -31,6 +32,11 @@ pub struct EventFilter {
 #[serde(from = "Vec<EventFilter>")]
 pub struct EventFilters(Vec<EventFilter>);
 
+/// Whether tidings appends the events of this type to the timer topic of their service.
+pub fn is_timer_topic_type(kind: &str) -> bool {
+    is_timer_type(kind) || kind == EXPIRY_TYPE || is_answers_type(kind) || is_keyed_type(kind)
+}
+
 impl EventFilter {
     /// A filter for a type in the topics of a pattern. [`ANY_TYPE`] makes a catch-all.
     pub fn new(topic: TopicPattern, event_type: &str) -> Self {
@@ -39,9 +45,8 @@ impl EventFilter {
 
     /// A type in all topics where it belongs.
     pub fn of_type(event_type: &str) -> Self {
-        let is_fired =
-            is_timer_type(event_type) || event_type == EXPIRY_TYPE || is_answers_type(event_type);
-        Self::new(if is_fired { TopicPattern::timers() } else { TopicPattern::all() }, event_type)
+        let is_own = is_timer_topic_type(event_type);
+        Self::new(if is_own { TopicPattern::timers() } else { TopicPattern::all() }, event_type)
     }
 
     /// The ticks of one schedule of a service, by their type.

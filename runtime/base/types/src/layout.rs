@@ -29,6 +29,7 @@ pub mod ask;
 
 pub mod emitted_asks;
 pub mod emitted_dead_letter;
+pub mod keyed_copy;
 
 pub mod ask_page;
 pub mod ask_rows;
@@ -43,6 +44,9 @@ pub mod transaction;
 
 pub mod entries;
 
+pub mod history;
+mod state_delta;
+
 pub mod row;
 
 pub mod entry_change;
@@ -54,6 +58,7 @@ pub mod merged_transaction;
 pub mod scheduled;
 
 pub(crate) mod erasure_scope;
+pub(crate) mod key_digest;
 
 pub mod cancellation;
 

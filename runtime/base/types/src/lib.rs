@@ -13,6 +13,7 @@ pub mod id;
 pub mod offset;
 
 pub mod version;
+pub mod watch;
 
 pub mod name;
 

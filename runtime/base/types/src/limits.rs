@@ -398,13 +398,17 @@ pub const SPILLED_REPLIES_BYTES_MAX: usize = 16 * MIB;
 pub const ANSWER_KEPT_FOR: Duration = DUPLICATE_WINDOW.saturating_add(Duration::from_secs(60));
 /// Calls of instances that wait at the leader for a handler. Further calls are repeated.
 pub const INSTANCE_WAITS_MAX: usize = 16_384;
+/// Watchers that wait at one node, apart from those with a connection of their own. Further ones ask again.
+pub const WAITING_WATCHERS_MAX: usize = 65_536;
 /// Largest state of one key, and largest entry, as JSON. It also counts towards [`TRANSACTION_BYTES_MAX`].
 pub const STATE_BYTES_MAX: usize = 256 * KIB;
 /// The size from which a state is reported, while its service can still move its growing part into a map.
 pub const LARGE_STATE_BYTES: usize = STATE_BYTES_MAX / 2;
 /// Large states of one group whose keys the cluster remembers.
 pub const GROUP_LARGE_STATES_MAX: usize = 8;
-/// Maps of one key that have entries.
+/// Largest change in a history, as JSON. It also counts towards [`TRANSACTION_BYTES_MAX`].
+pub const CHANGE_BYTES_MAX: usize = 128 * KIB;
+/// Maps of one key that have entries. Its history counts as one.
 pub const KEY_MAPS_MAX: usize = 16;
 /// Longest name of a map.
 pub const MAP_NAME_BYTES_MAX: usize = 64;

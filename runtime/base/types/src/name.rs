@@ -331,6 +331,12 @@ impl TopicName {
         self.0 == AUDIT_TOPIC
     }
 
+    /// The group whose [own topic](GroupName::is_own_topic) this is.
+    pub fn owning_group(&self) -> Option<GroupName> {
+        let after = |prefix| self.0.strip_prefix(prefix)?.strip_prefix('.');
+        GroupName::new(after(TIMER_TOPIC_PREFIX).or_else(|| after(TICK_TOPIC_PREFIX))?).ok()
+    }
+
     /// Whether it is the [timer topic](GroupName::timer_topic) of some group.
     pub fn is_timer_topic(&self) -> bool {
         self.0.strip_prefix(TIMER_TOPIC_PREFIX).is_some_and(|rest| rest.starts_with('.'))

@@ -44,6 +44,8 @@ pub enum Quota {
     Schedules,
     /// The audit records of its recent changes at one node. This limit is fixed.
     AuditBytes,
+    /// Its watchers of keys that wait at one node.
+    Watchers,
 }
 
 /// The use of a resource, in the unit of that resource.
@@ -94,6 +96,7 @@ impl Quota {
             | Self::WaitingRequests
             | Self::WaitingCalls
             | Self::AuditBytes
+            | Self::Watchers
             | Self::PublishRate => RetryClass::SameRequest,
         }
     }
@@ -126,6 +129,7 @@ impl fmt::Display for Quota {
             Self::Connections => "connections",
             Self::RequestBytes => "bytes of request bodies",
             Self::CheckSeconds => "seconds for checking a request",
+            Self::Watchers => "watchers",
             Self::StateReads => "concurrent reads of state",
             Self::PublishRate => "published events per second",
             Self::WaitingRequests => "requests that wait for a reply",

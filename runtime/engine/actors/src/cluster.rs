@@ -4,12 +4,14 @@
 //! two differ for the code that runs services.
 
 mod cancel;
+mod histories;
 mod reads;
 mod runs;
 
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::pin::Pin;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tidings_api::RunResultInfo;
@@ -18,8 +20,9 @@ use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
-use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::schema::RegisteredSchema;
+use tidings_types::watch::Update;
 
 use crate::error::{CallError, CommandError};
 
@@ -27,6 +30,7 @@ pub use crate::cluster::cancel::{
     CancelError, CancelOutcome, CancelRequest, CancelScheduled, CancelTarget, Cancelled,
     SparedEvent,
 };
+pub use crate::cluster::histories::{ChangesQuery, ChangesReading, OldReader, WatchQuery};
 pub use crate::cluster::reads::{
     EntryQuery, EntryReading, EntrySelection, KeyQuery, KeyReading, KeyState, KeysQuery,
     KeysReading, ReadStateError, STORE_QUERY_BYTES_MAX, StoreQuery, StoreReading,
@@ -80,6 +84,19 @@ pub trait Cluster: Any + Send + Sync {
     /// Reads keyed state. Unless the query is [self-checking](StoreQuery::is_self_checking), the result has everything
     /// that the cluster had committed when this was called.
     fn read_store(&self, query: StoreQuery) -> BoxFuture<'_, Result<StoreReading, ReadStateError>>;
+
+    /// A watcher's next updates, or none after at most `wait`. They are never older than what any node has shown before.
+    fn watch(
+        &self,
+        query: WatchQuery,
+        wait: Duration,
+    ) -> BoxFuture<'_, Result<Vec<Update>, ReadStateError>>;
+
+    /// When an event was stored, in milliseconds since 1970. For a keyed copy, that is the time of its original.
+    fn stored_ms(&self, event: TopicOffset) -> BoxFuture<'_, Result<u64, ReadStateError>>;
+
+    /// Lets the status show a reader that is too old. An instance tells the leader in the background.
+    fn note_old_reader(&self, reader: OldReader);
 
     /// A workflow run's status, once it has finished or the query's wait is over. An instance acts with its own
     /// credential, and waits only for a few seconds.

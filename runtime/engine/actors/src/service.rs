@@ -4,6 +4,7 @@ pub mod asks;
 pub mod child_actor;
 mod event_source;
 pub mod headers;
+pub mod keyed_copy;
 pub(crate) mod policy;
 pub mod row_edits;
 pub(crate) mod spec;

@@ -293,8 +293,17 @@ impl<'a> Principal<'a> {
         Err(Forbidden::Publish { credential: self.credential.clone(), topic: topic.clone() }.into())
     }
 
+    /// Whether this is the timer topic of a group that the instance may run. Keyed copies to it need no permission.
+    fn may_copy_to(&self, topic: TopicId) -> bool {
+        let name = self.state.topic_name(topic).filter(|name| name.is_timer_topic());
+        let group = name.and_then(|name| self.state.groups().stateful(&name.owning_group()?));
+        group.is_some_and(|group| self.check_membership(group).is_ok())
+    }
+
     fn check_claims(&self, claims: Option<Claims>) -> EventsResult {
-        let Claims { topics, emitters, caller, .. } = claims.ok_or(Refused::Malformed)?;
+        let Claims { mut topics, copied_to, emitters, caller, .. } =
+            claims.ok_or(Refused::Malformed)?;
+        topics.extend(copied_to.into_iter().filter(|&topic| !self.may_copy_to(topic)));
         for &topic in &topics {
             // The log refuses a topic that was removed. It must not get a topic that is being created.
             match self.state.topic_name(topic) {

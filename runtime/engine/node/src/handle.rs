@@ -27,7 +27,9 @@ pub mod reports;
 mod runs;
 mod schemas;
 pub mod sources;
+mod stored_time;
 pub mod test_time;
+mod watchers;
 
 use std::any::Any;
 use std::fmt;

@@ -24,6 +24,10 @@ mod bridges;
 
 mod cell;
 
+mod old_readers;
+
+mod watched_keys;
+
 pub mod replica;
 
 pub mod storage;

@@ -1,6 +1,7 @@
 //! The files of a node: its log and its store, the threads that write and read them, and the checks for corruption.
 
 pub(crate) mod disk_work;
+mod history;
 pub(crate) mod keyed_state;
 pub(crate) mod log_writer;
 pub mod reader;

@@ -110,6 +110,12 @@ pub enum EraseError {
          everywhere, and with --dry-run shows where the keys occur"
     )]
     NoScope { topics: String, services: String },
+    /// A service that the request leaves out has keyed copies of the events that it erases.
+    #[error(
+        "nothing was erased, because {service} keeps copies of these topics' events for its key_by handlers; add \
+         --service {service}, over HTTP to `services`"
+    )]
+    KeyedCopies { service: String },
 }
 
 impl EraseError {
@@ -119,6 +125,7 @@ impl EraseError {
             Self::KeyCount { .. }
             | Self::BadKey { .. }
             | Self::EmptyList { .. }
+            | Self::KeyedCopies { .. }
             | Self::NoScope { .. } => RetryClass::Never,
             Self::Unhandled { .. } | Self::Busy { .. } | Self::Cells { .. } => {
                 RetryClass::SameRequest

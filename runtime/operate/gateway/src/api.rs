@@ -42,6 +42,7 @@ pub(crate) mod entries;
 pub(crate) mod erasures;
 pub(crate) mod events;
 pub(crate) mod files;
+pub(crate) mod history;
 pub(crate) mod leases;
 mod open_runs;
 pub(crate) mod probes;
@@ -62,6 +63,7 @@ pub(crate) mod steps;
 pub(crate) mod supervisors;
 pub(crate) mod test_mode;
 pub(crate) mod topics;
+pub(crate) mod watch;
 pub(crate) mod work;
 pub(crate) mod workflows;
 
@@ -77,6 +79,7 @@ struct Shared {
     budget: BodyBudget,
     scratch: MemoryPool,
     responses: MemoryPool,
+    watchers: MemoryPool,
     live: Live,
     leases: Leases,
 }
@@ -95,9 +98,19 @@ impl Api {
         let budget = BodyBudget::new(n_bytes.min(BODIES_BYTES_MAX));
         let scratch = MemoryPool::new("running requests", n_bytes);
         let responses = MemoryPool::new("unread responses", n_bytes);
+        let watchers = MemoryPool::new("unread updates", n_bytes / 2);
         let leases = Leases::new(admin.node().clone());
         Self {
-            shared: Arc::new(Shared { admin, publisher, budget, scratch, responses, live, leases }),
+            shared: Arc::new(Shared {
+                admin,
+                publisher,
+                budget,
+                scratch,
+                responses,
+                watchers,
+                live,
+                leases,
+            }),
         }
     }
 
@@ -155,6 +168,11 @@ impl Api {
     /// The memory for responses that their clients have not read.
     pub(crate) fn responses(&self) -> &MemoryPool {
         &self.shared.responses
+    }
+
+    /// The memory for large updates that their watchers have not read. Slow watchers must not use up that of responses.
+    fn watchers(&self) -> &MemoryPool {
+        &self.shared.watchers
     }
 
     /// Reads the JSON body of a command.

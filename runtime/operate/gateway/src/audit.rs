@@ -95,6 +95,7 @@ pub(crate) fn needs_record(
         | Route::RecordStep
         | Route::ReadActivation
         | Route::StopClient
+        | Route::ReportOldReader
         | Route::AdvanceTime => false,
         Route::CreateTopic
         | Route::RegisterSchema

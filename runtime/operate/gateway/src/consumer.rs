@@ -29,6 +29,7 @@ use tidings_types::event::is_word;
 use tidings_types::filter::ANY_TYPE;
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::GroupStart;
+use tidings_types::layout::keyed_copy::{KEYED_TYPE_PREFIX, is_keyed_type};
 use tidings_types::limits::{
     GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, ID_BYTES_MAX, PERMISSIONS_MAX,
 };
@@ -290,8 +291,8 @@ fn handler(body: &HandlerRequest, default: HandlerPolicy) -> Result<PlannedHandl
     let is_fired = body.kind.as_deref().is_some_and(Plan::is_fired);
     if body.schedule.is_none() && body.topic.is_none() != is_fired {
         return Err(wrong(format!(
-            "each handler needs a topic, except the handlers for {TIMER_TYPE}, {WORKFLOW_TIMER_TYPE} and \
-             {ANSWERS_TYPE_PREFIX}TYPE"
+            "each handler needs a topic, except the handlers for {TIMER_TYPE}, {WORKFLOW_TIMER_TYPE}, \
+             {KEYED_TYPE_PREFIX}TYPE and {ANSWERS_TYPE_PREFIX}TYPE"
         )));
     }
     let policy = HandlerPolicy {
@@ -395,6 +396,8 @@ fn check_options(plan: &Plan) -> Result<(), Problem> {
     let may_be_silent = plan.handlers.iter().any(|handler| !handler.max_silence.is_zero());
     let handles_answers =
         plan.handlers.iter().flat_map(|it| &it.types).any(|it| is_answers_type(it));
+    let handles_copies =
+        plan.handlers.iter().flat_map(|handler| &handler.types).any(|kind| is_keyed_type(kind));
     let mistakes = [
         (
             is_stateful && plan.is_broadcast,
@@ -403,6 +406,7 @@ fn check_options(plan: &Plan) -> Result<(), Problem> {
         (is_stateful && is_batched, "a stateful service cannot have a batch handler"),
         (!is_stateful && plan.handles_timers(), "a timer handler needs plan.state_version"),
         (!is_stateful && handles_answers, "an answer handler needs plan.state_version"),
+        (!is_stateful && handles_copies, "a handler of keyed copies needs plan.state_version"),
         (is_batched && plan.workers.is_none(), "a batch handler needs plan.workers"),
         (may_be_silent && plan.workers.is_none(), "max_silence_ms needs plan.workers"),
     ];

@@ -12,6 +12,7 @@ use tidings_actors::service::asks::{
     AskingCall, Asks, NewRequest, Replies, Route, check_topic, ticket_within, wants_reply,
 };
 use tidings_actors::service::headers::{is_reserved, of_emitted};
+use tidings_actors::service::keyed_copy;
 use tidings_actors::telemetry::spans::PublishSpans;
 use tidings_api::error_codes;
 use tidings_api::{
@@ -26,6 +27,7 @@ use tidings_schema::CheckedEvents;
 use tidings_types::ask::answers_type;
 use tidings_types::derived_id::DerivedIds;
 use tidings_types::event::{EventTiming, ID_BYTES, NewEvent};
+use tidings_types::id::TopicId;
 use tidings_types::layout::headers;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::reply::{Reply, ReplyBody};
@@ -85,6 +87,8 @@ pub(crate) struct Emitted {
     sections: BTreeMap<(TopicName, EventTiming), RecordsBuilder>,
     asks: Asks,
     replies: Replies,
+    /// The section with the handled event's keyed copy.
+    keyed_copy: Option<Bytes>,
     /// The topics to which the caller is known to be allowed to publish.
     allowed_topics: BTreeSet<TopicName>,
     /// The source of the ids of emitted events, which the first event or ask sets.
@@ -139,6 +143,9 @@ impl Emitted {
             consume_budget().await;
             let pushed = emitted.dead_letter(dead_letter, call);
             pushed.map_err(|it| call.blame(it, &format!("dead letter {number}")))?;
+        }
+        if let Some(key) = &ack.copy_to_key {
+            emitted.copy_to_key(key, call).map_err(|problem| call.blame(problem, "copy_to_key"))?;
         }
         // A request keeps its place among the emitted events, because both can have the same key.
         let place = |ask: &AskRequest| ask.n_emitted_before.unwrap_or(ack.emit.len());
@@ -265,9 +272,7 @@ impl Emitted {
         call: HandlerCall<'_>,
     ) -> Result<(), Problem> {
         let invalid = |detail: &str| Problem::new(error_codes::BAD_EVENT, detail);
-        let topic = call.consumer.group.timer_topic().ok();
-        let topic = topic.and_then(|name| call.node.publisher().known_topic(&name));
-        let Some(topic) = topic.filter(|_| !call.is_reaction()) else {
+        let Some(topic) = call.timer_topic() else {
             return Err(invalid(
                 "dead_letters needs a stateful service, and cannot be in a reaction",
             ));
@@ -288,6 +293,21 @@ impl Emitted {
             payload: dead_letter.data.as_deref().unwrap_or(RawValue::NULL).get().as_bytes(),
         };
         self.replies.push_dead_letter(topic, &event, &dead_letter.error)?;
+        self.check_size(call)
+    }
+
+    fn copy_to_key(&mut self, key: &str, call: HandlerCall<'_>) -> Result<(), Problem> {
+        let invalid = |detail: String| Problem::new(error_codes::BAD_EVENT, detail);
+        let Some(topic) = call.timer_topic() else {
+            return Err(invalid(
+                "copy_to_key needs a stateful service, and cannot be in a reaction".to_owned(),
+            ));
+        };
+        let ids = self.ids.get_or_insert_with(|| call.derived_ids());
+        self.keyed_copy = Some(
+            keyed_copy::section(&call.cause.delivery, key, call.group(), topic, ids)
+                .map_err(invalid)?,
+        );
         self.check_size(call)
     }
 
@@ -443,7 +463,10 @@ impl Emitted {
 
     pub(crate) fn n_bytes(&self) -> usize {
         let of_events: usize = self.sections.values().map(RecordsBuilder::n_bytes).sum();
-        of_events + self.asks.n_bytes() + self.replies.n_bytes()
+        of_events
+            + self.asks.n_bytes()
+            + self.replies.n_bytes()
+            + self.keyed_copy.as_ref().map_or(0, Bytes::len)
     }
 
     /// Finishes the sections, and creates the topics that do not exist. So the whole report must be checked before.
@@ -479,7 +502,7 @@ impl Emitted {
             publisher.add_publisher(topic, group.as_str());
             sealed.push(section.finish_compressed(topic));
         }
-        sealed.extend(self.replies.seal());
+        sealed.extend(self.keyed_copy.into_iter().chain(self.replies.seal()));
         Ok(sealed)
     }
 }
@@ -491,6 +514,14 @@ impl<'a> HandlerCall<'a> {
 
     fn former_names(self) -> FormerNames {
         self.node.catalog().groups.former_names(self.group())
+    }
+
+    /// The service's timer topic, unless it has none or the call is a reaction.
+    fn timer_topic(self) -> Option<TopicId> {
+        if self.is_reaction() {
+            return None;
+        }
+        self.node.publisher().known_topic(&self.consumer.group.timer_topic().ok()?)
     }
 
     /// Whether the handler reacts to a dead letter.

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use tidings_http::limits::{CONNECTIONS_MAX, HEAD_BYTES_MAX};
+use tidings_http::limits::{CONNECTIONS_MAX, HEAD_BYTES_MAX, WRITE_TIMEOUT};
 use tidings_types::limits::{EVENT_BYTES_MAX, FRAME_BYTES_MAX, NODE_ADMITTED_BYTES_MAX};
 
 const KIB: usize = 1024;
@@ -63,6 +63,11 @@ pub const REPLY_WAIT_MS_MAX: u64 = 30_000;
 pub const REPLY_WAIT_MS_DEFAULT: u64 = 5_000;
 /// Requests of credentials that wait for a reply. They leave connections for the leases that produce the replies.
 pub const WAITING_REQUESTS_MAX: usize = CONNECTIONS_MAX / 4 * 3;
+
+/// How long a request waits for the updates of a key. A stream sends a heartbeat after this time.
+pub const WATCH_WAIT: Duration = Duration::from_secs(5);
+/// How long a stream waits for the memory of a large update. By then, the clients that read nothing are disconnected.
+pub const WATCH_MEMORY_WAIT: Duration = WRITE_TIMEOUT;
 
 /// Events on one page by default.
 pub const PAGE_EVENTS_DEFAULT: usize = 100;

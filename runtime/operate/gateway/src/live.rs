@@ -30,6 +30,14 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// The streams that other roles cannot use up.
 const KEPT_FOR_ADMINS: usize = LIVE_VIEWERS_MAX / 8;
 
+/// The headers of any response with server-sent events.
+pub(crate) const EVENT_STREAM_HEADERS: [(&str, &str); 3] = [
+    ("content-type", "text/event-stream"),
+    ("cache-control", "no-store"),
+    // Otherwise nginx holds events back until its buffer is full.
+    ("x-accel-buffering", "no"),
+];
+
 /// The live stream of the overview, for all its viewers. It is cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Live {

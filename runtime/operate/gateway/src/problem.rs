@@ -127,6 +127,9 @@ impl From<ReadStateError> for Problem {
             ReadStateError::OwnerUnavailable { .. } => error_codes::CELL_UNAVAILABLE,
             ReadStateError::StaleRevision => error_codes::STALE_REVISION,
             ReadStateError::AskGone => error_codes::ASK_GONE,
+            ReadStateError::NoSuchChange { .. } | ReadStateError::EventGone => {
+                error_codes::NOT_FOUND
+            }
             ReadStateError::BadQuery { .. } => error_codes::WRONG_SHAPE,
             _ => error_codes::NOT_PROPOSED,
         };
@@ -279,7 +282,9 @@ impl From<&EraseError> for Problem {
             EraseError::KeyCount { .. }
             | EraseError::BadKey { .. }
             | EraseError::EmptyList { .. } => error_codes::WRONG_SHAPE,
-            EraseError::NoScope { .. } => error_codes::COMMAND_REFUSED,
+            EraseError::NoScope { .. } | EraseError::KeyedCopies { .. } => {
+                error_codes::COMMAND_REFUSED
+            }
             EraseError::Unhandled { .. } => error_codes::UNHANDLED_EVENTS,
             EraseError::Busy { .. } => error_codes::TOO_MANY_REQUESTS,
             EraseError::Interrupted { .. } => error_codes::ERASURE_INTERRUPTED,

@@ -54,6 +54,7 @@ no_data! {
     RemovedTopicInfo,
     ResetInfo,
     RestartInfo,
+    StoredTimeInfo,
     RestartedRunInfo,
     ResumedRunInfo,
     RetirementInfo,

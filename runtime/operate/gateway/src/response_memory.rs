@@ -99,6 +99,8 @@ const fn scratch_bytes(route: Route) -> usize {
         | Route::ListTimers
         | Route::ListRuns
         | Route::ReadEntries
+        | Route::ReadChanges
+        | Route::ShowPastState
         | Route::ReadAnswers => 2 * (STORE_PAGE_BYTES_MAX + STATE_BYTES_MAX),
         _ => 0,
     }
@@ -115,8 +117,10 @@ async fn with_memory(response: Response, memory: PoolMemory) -> Result<Response,
     let (head, body) = response.into_parts();
     let bytes = to_bytes(body, usize::MAX).await;
     let bytes = bytes.map_err(|error| Problem::new(error_codes::DEFECT, error.to_string()))?;
-    Ok(Response::from_parts(
-        head,
-        Bytes::from_owner(CountedBytes { bytes, _memory: memory }).into(),
-    ))
+    Ok(Response::from_parts(head, counted(bytes, memory).into()))
+}
+
+/// The same bytes, which hold this memory until the server has written the last of them.
+pub(crate) fn counted(bytes: Bytes, memory: PoolMemory) -> Bytes {
+    Bytes::from_owner(CountedBytes { bytes, _memory: memory })
 }

@@ -15,9 +15,9 @@ use tidings_http::routers::{answer_guarded, is_reserved};
 use crate::answered_by::AnsweredBy;
 use crate::api::{
     Api, Call, Reply, answers, backup, bridges, cancellations, cells, chain, cluster, credentials,
-    dead_letters, entries, erasures, events, files, leases, probes, publish, replies, reports,
-    runs, scheduled, schedules, schemas, services, socket, state, steps, supervisors, test_mode,
-    topics, work, workflows,
+    dead_letters, entries, erasures, events, files, history, leases, probes, publish, replies,
+    reports, runs, scheduled, schedules, schemas, services, socket, state, steps, supervisors,
+    test_mode, topics, watch, work, workflows,
 };
 use crate::params::PathParams;
 use crate::problem::Problem;
@@ -69,6 +69,7 @@ handlers! {
     // The two reads of handlers catch up by themselves, and only if they must.
     ReadAnswers: AnyNode, answers::read;
     ReadEntries: AnyNode, entries::read;
+    ShowStoredTime: UpToDateNode, state::stored_time;
     StopClient: AnyNode, leases::stop_client;
     OpenSocket: AnyNode, socket::open;
     ListTopics: UpToDateNode, topics::list;
@@ -95,6 +96,12 @@ handlers! {
     ShowState: UpToDateNode, state::show;
     SetState: Leader, state::set;
     RemoveState: Leader, state::remove;
+    // These four catch up by themselves.
+    ReadChanges: AnyNode, history::changes;
+    ShowPastState: AnyNode, history::past_state;
+    WatchKey: AnyNode, watch::stream;
+    WaitForUpdates: AnyNode, watch::updates;
+    ReportOldReader: AnyNode, state::old_reader;
     ListStates: UpToDateNode, state::keys;
     ListTimers: UpToDateNode, state::timers;
     ResetState: Leader, state::reset;
@@ -279,8 +286,16 @@ impl Matched {
 /// Whether a route may wait for this node's replica, while any other node could answer it instead. Leases have their own
 /// check, which also covers the requests that other nodes forward.
 pub(crate) fn needs_own_replica(route: Route) -> bool {
-    matches!(route, Route::Publish | Route::ReadAnswers | Route::ReadEntries | Route::CancelEvents)
-        || handler_of(route).0 == AnsweredBy::UpToDateNode
+    matches!(
+        route,
+        Route::Publish
+            | Route::ReadAnswers
+            | Route::ReadEntries
+            | Route::ReadChanges
+            | Route::ShowPastState
+            | Route::WaitForUpdates
+            | Route::CancelEvents
+    ) || handler_of(route).0 == AnsweredBy::UpToDateNode
 }
 
 /// Each request tries many patterns. They begin alike, so the comparison starts at the end.

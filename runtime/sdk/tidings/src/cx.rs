@@ -5,10 +5,12 @@
 
 mod asks;
 mod cancel;
+mod history;
 mod missing;
 mod progress;
 mod replies;
 mod steps;
+mod stored_time;
 
 use std::mem;
 use std::ops::{Deref, DerefMut};
@@ -276,17 +278,18 @@ impl StateCx {
     }
 
     /// Deletes this key's state if this handler call succeeds, regardless of any changes that the handler makes to it.
-    /// It also removes the key's existing map entries and timers. The key's next event starts from `Default`. The key's
+    /// It also removes the key's existing map entries, history and timers. The key's next event starts from `Default`. The key's
     /// workflow runs are not affected.
     pub fn delete_state(&mut self) {
         self.edits.push(RowEdit::Delete);
         self.entries.clear_all();
     }
 
-    /// Gives the row its new timers and its new revision, and returns the writes of entries.
+    /// Gives a row with its new state its new timers, history and revision, and returns the writes of entries.
     pub(crate) fn apply_edits(
         &mut self,
         row: &mut Row,
+        state_before: &[u8],
         handles_timers: bool,
     ) -> Result<EntryWrites, Failure> {
         let Self { cx, edits, .. } = self;
@@ -296,6 +299,14 @@ impl StateCx {
             ));
         }
         let Metadata { topic, delivery } = &cx.metadata;
+        if !edits.changes.values.is_empty() {
+            cx.publisher()
+                .handle
+                .catalog()
+                .check_upgraded("a history")
+                .map_err(Failure::unavailable)?;
+        }
+        edits.append_changes(row, state_before, delivery).map_err(Failure::unstorable)?;
         let token = || timer_token(cx.context.original_name(), topic, &delivery.event);
         mem::take(edits).apply(row, delivery.revision_origin(), token).map_err(Failure::unstorable)
     }

@@ -20,7 +20,7 @@ use crate::cx::{Cx, StateCx};
 use crate::event::{self, decode_as};
 use crate::failure::{FinalError, Handled};
 use crate::given_cx::PartOf;
-use crate::handler::{Handler, Reaction, StatefulHandler};
+use crate::handler::{Handler, KeyFunction, Reaction, StatefulHandler};
 #[cfg(feature = "postgres")]
 use crate::postgres::Postgres;
 use crate::received::{Received, decode_for_state};
@@ -86,6 +86,8 @@ pub(crate) enum ErasedSingle {
     Stateful(ErasedStateful),
     /// The built-in handler that deletes an expired key.
     Expiry,
+    /// The built-in handler that copies an event to another key.
+    KeyBy(KeyFunction),
     Workflow(Arc<ErasedWorkflows>, WorkflowEvent),
 }
 
@@ -145,6 +147,7 @@ pub(crate) struct ErasedStateful {
     pub(crate) format: Box<dyn AnyFormat>,
     pub(crate) default_state: fn() -> Box<dyn Storable>,
     pub(crate) takes_timers: bool,
+    pub(crate) has_reply: bool,
 }
 
 /// A handler that takes a [`Batch`].
@@ -225,6 +228,7 @@ pub(crate) fn erase_stateful<S: Stateful, E: Received, C: PartOf<StateCx>, R: 's
         format: Box::new(format_of::<S>()),
         default_state: || Box::new(S::State::default()),
         takes_timers: E::NAME == TIMER_TYPE,
+        has_reply: TypeId::of::<R>() != TypeId::of::<()>(),
     }))
 }
 

@@ -6,15 +6,19 @@
 //! The lifetime is a parameter of each trait, so that the future can borrow its arguments and still be
 //! required to be `Send`.
 
+use std::fmt::{self, Display};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_actors::service::OnMaxAttempts;
 use tidings_core::declaration::Priority;
+use tidings_types::layout::records;
 
+use crate::codec::DecodeError;
 use crate::event::Event;
 use crate::failure::{FinalError, Handled};
 use crate::hook::{Call, Next};
-use crate::received::Scheduled;
+use crate::received::{Received, Scheduled};
 use crate::retry::Retry;
 use crate::state::Stateful;
 use crate::workflow::spec::{IfRunning, InputType};
@@ -152,6 +156,40 @@ pub trait HandlerExt<A>: Sized {
         WithOption { handler: self, option: HandlerOption::Cancellable }
     }
 
+    /// Gives a stateful handler the state of another key than the event's own, such as that of a sale's bidder. If the
+    /// function returns `None`, the handler does not get the event.
+    ///
+    /// ```
+    /// # use tidings::prelude::*;
+    /// #[derive(Event, Serialize, Deserialize)]
+    /// #[event(topic = "sales", type = "lot.sold.v1", key = lot)]
+    /// struct Sold { lot: String, bidder: String, cents: u64 }
+    /// # struct Bidders;
+    /// # impl Stateful for Bidders { type State = u64; }
+    /// # impl Bidders {
+    /// #     async fn sold(&mut self, _: &mut u64, _: Sold, _: &mut Cx) -> Handled { Ok(()) }
+    /// # }
+    /// # impl Service for Bidders {
+    /// #     const NAME: &'static str = "bidders";
+    /// fn plan(plan: Plan<Self>) -> Plan<Self> {
+    ///     plan.on(Self::sold.key_by(|sale: &Sold| Some(sale.bidder.clone())))
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// Each event counts exactly once. It takes one more commit, because the service first stores a copy under the new
+    /// key. Such a handler cannot reply, and its service does not start in a cell.
+    fn key_by<E: Event, K: Display>(
+        self,
+        key: impl Fn(&E) -> Option<K> + Send + Sync + 'static,
+    ) -> WithOption<Self>
+    where
+        Self: Method<A, Input = E>,
+    {
+        let key_of = move |stored: &_| Ok(key(&E::from_stored(stored)?).map(|key| key.to_string()));
+        WithOption { handler: self, option: HandlerOption::KeyBy(KeyFunction(Arc::new(key_of))) }
+    }
+
     /// Lets a handler that returns a plain `Handled` take a [request](crate::publish::Request), for a service that only
     /// observes requests to another service. A caller that asks this service gets no reply.
     fn without_reply(self) -> WithoutReply<Self> {
@@ -183,6 +221,26 @@ pub(crate) enum HandlerOption {
     OnMaxAttempts(OnMaxAttempts),
     Priority(Priority),
     Cancellable,
+    KeyBy(KeyFunction),
+}
+
+/// The function of [`HandlerExt::key_by`], without its types.
+#[derive(Clone)]
+pub(crate) struct KeyFunction(Arc<KeyOf>);
+
+type KeyOf = dyn Fn(&records::Event) -> Result<Option<String>, DecodeError> + Send + Sync;
+
+impl KeyFunction {
+    /// Decodes an event, and returns its new key.
+    pub(crate) fn call(&self, event: &records::Event) -> Result<Option<String>, DecodeError> {
+        self.0(event)
+    }
+}
+
+impl fmt::Debug for KeyFunction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KeyFunction").finish_non_exhaustive()
+    }
 }
 
 /// The options of a [workflow](crate::plan::Plan::workflow). It also takes a handler's `timeout`, `retry` and `priority`.

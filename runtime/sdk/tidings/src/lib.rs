@@ -170,6 +170,8 @@ pub mod postgres;
 
 pub mod map;
 
+pub mod history;
+
 pub mod step;
 
 pub mod cx;
@@ -204,6 +206,8 @@ mod run_inbox;
 mod run;
 
 mod run_stateful;
+
+mod run_key_by;
 
 mod run_workflow;
 
@@ -338,6 +342,11 @@ struct Events;
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/concepts/collections.md")]
 struct Collections;
+
+/// Makes the tests run the chapter on histories.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/concepts/history.md")]
+struct Histories;
 
 /// Makes the tests run the page on replies.
 #[cfg(doctest)]

@@ -20,7 +20,7 @@ use tidings_types::layout::entries::MapEntry;
 use tidings_types::limits::MAP_NAME_BYTES_MAX;
 
 use crate::failure::Failure;
-use crate::stored::{Format, Kind, Loaded, Storable, UnreadableState, decode_all_fields};
+use crate::stored::{Format, Kind, Loaded, Storable, decode_all_fields};
 
 pub use handle::MapHandle;
 pub use name::{AsName, Name, NamePrefix};
@@ -108,16 +108,10 @@ impl<K: Name, V: Serialize + DeserializeOwned + Send + 'static> Map<K, V> {
     }
 
     pub(crate) fn load(self, name: &str, entry: &MapEntry) -> Result<Loaded, UnreadableEntry> {
-        Loaded::decode(&self.format, entry.version, &entry.json).map_err(|error| {
-            let reason = match error {
-                UnreadableState::Newer { stored, known } => format!(
-                    "it has version {stored}, but this process only supports versions up to {known}"
-                ),
-                UnreadableState::Undecodable { version, reason } => {
-                    format!("it has version {version} and cannot be decoded: {reason}")
-                }
-            };
-            UnreadableEntry { map: self.name, name: name.to_owned(), reason }
+        Loaded::decode(&self.format, entry.version, &entry.json).map_err(|error| UnreadableEntry {
+            map: self.name,
+            name: name.to_owned(),
+            reason: error.into_reason(),
         })
     }
 

@@ -1,6 +1,7 @@
 //! The handlers and reactions in a plan: methods of any allowed signature, with their types erased.
 
 use std::any::TypeId;
+use std::mem;
 
 use tidings_actors::service::HandlerPolicy;
 use tidings_core::declaration::Priority;
@@ -8,6 +9,7 @@ use tidings_types::credential::TopicPattern;
 use tidings_types::cron::{Timing, ZONE_DEFAULT, tick_type};
 use tidings_types::filter::ANY_TYPE;
 use tidings_types::layout::emitted_dead_letter::is_emitted_dead_letter;
+use tidings_types::layout::keyed_copy::{keyed_type, original_type};
 use tidings_types::name::TIMER_TOPIC_PREFIX;
 use tidings_types::timer::{EXPIRY_TYPE, FiredTimer};
 
@@ -19,7 +21,9 @@ use crate::erased::{
 };
 use crate::event::EventType;
 use crate::given_cx::PartOf;
-use crate::handler::{Handler, HandlerOption, Reaction, StatefulHandler, WithOption, WithoutReply};
+use crate::handler::{
+    Handler, HandlerOption, KeyFunction, Reaction, StatefulHandler, WithOption, WithoutReply,
+};
 use crate::received::{NeedsNoState, Received};
 use crate::returned::{
     Encoder, RepliesOf, ReplyOf, Replying, Role, Watching, lazy_reply, no_reply,
@@ -43,6 +47,8 @@ pub struct PlannedHandler {
     /// The option `zone`, until it becomes a part of the schedule.
     zone: Option<String>,
     pub(crate) priority: Priority,
+    /// The option `key_by`, until the handler is [split](Self::split_off_key_by).
+    key_by: Option<KeyFunction>,
 }
 
 impl PlannedHandler {
@@ -64,6 +70,7 @@ impl PlannedHandler {
             schedule: None,
             zone: None,
             priority: Priority::Normal,
+            key_by: None,
         }
     }
 
@@ -76,8 +83,37 @@ impl PlannedHandler {
             HandlerOption::OnMaxAttempts(fate) => self.policy.on_max_attempts = Some(fate),
             HandlerOption::Priority(priority) => self.priority = priority,
             HandlerOption::Cancellable => self.is_cancellable = true,
+            HandlerOption::KeyBy(key_of) => self.key_by = Some(key_of),
         }
         self
+    }
+
+    /// Makes a handler with `key_by` the handler of its events' keyed copies, and returns the one that makes them.
+    ///
+    /// # Errors
+    /// What the handler must not be or do.
+    pub(crate) fn split_off_key_by(&mut self) -> Result<Option<Self>, &'static str> {
+        let Some(key_of) = self.key_by.take() else { return Ok(None) };
+        match &self.handler {
+            ErasedHandler::Single(ErasedSingle::Stateful(handler)) if handler.has_reply => {
+                return Err("cannot reply, because it gets a copy of the request");
+            }
+            ErasedHandler::Single(ErasedSingle::Stateful(_)) => {}
+            _ => return Err("must take the state of its key"),
+        }
+        // Wire names are static, and a plan is built once for each start of a node.
+        let of_copies = |version: &EventType| {
+            EventType::built_in::<KeyFunction>(TIMER_TOPIC_PREFIX, keyed_type(version.name).leak())
+        };
+        let copies = self.versions.iter().map(of_copies).collect();
+        let originals = mem::replace(&mut self.versions, copies);
+        let copier = Self::new(originals, ErasedHandler::Single(ErasedSingle::KeyBy(key_of)));
+        Ok(Some(Self {
+            policy: self.policy,
+            priority: self.priority,
+            is_cancellable: self.is_cancellable,
+            ..copier
+        }))
     }
 
     /// Subscribes the handler to other topics than those of its event type.
@@ -105,7 +141,9 @@ impl PlannedHandler {
     pub(crate) const fn is_stateful(&self) -> bool {
         matches!(
             self.handler,
-            ErasedHandler::Single(ErasedSingle::Stateful(_) | ErasedSingle::Expiry)
+            ErasedHandler::Single(
+                ErasedSingle::Stateful(_) | ErasedSingle::Expiry | ErasedSingle::KeyBy(_)
+            )
         )
     }
 
@@ -124,7 +162,7 @@ impl PlannedHandler {
 
     /// The type of the reaction to its dead letters. One reaction serves all schedules.
     pub(crate) fn reaction_kind(&self) -> &'static str {
-        if self.schedule.is_some() { Tick::NAME } else { self.kind() }
+        if self.schedule.is_some() { Tick::NAME } else { original_type(self.kind()) }
     }
 
     /// The wire name of the newest version.

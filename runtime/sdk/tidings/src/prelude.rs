@@ -15,6 +15,7 @@ pub use crate::cx::{Cx, StateCx};
 pub use crate::event::Event;
 pub use crate::failure::{Failure, FailureExt, FinalError, Handled};
 pub use crate::handler::{HandlerExt, WorkflowExt};
+pub use crate::history::History;
 pub use crate::hook::{Call, Next};
 pub use crate::key::CompositeKey;
 pub use crate::limit::Limit;
@@ -30,7 +31,7 @@ pub use crate::publish::{
     AskError, CancelError, CancelOutcome, Cancelled, PublishError, Published, Publisher, RawEvent,
     Request,
 };
-pub use crate::query::StateError;
+pub use crate::query::{StateError, Update};
 pub use crate::reply::{Reply, ReplyStatus, Ticket};
 pub use crate::retry::Retry;
 pub use crate::service::Service;

@@ -1,12 +1,15 @@
-//! Queries a stateful service's state and map entries, from a route or from another service.
+//! Queries a stateful service's state, map entries and histories, from a route or from another service.
 
 mod entries;
+mod history;
 mod keys;
+mod watch;
 
 use std::fmt::Display;
 
 use thiserror::Error;
-use tidings_actors::cluster::KeyQuery;
+use tidings_actors::cluster::{KeyQuery, OldReader};
+use tidings_types::layout::entries::MapEntry;
 use tidings_types::name::GroupName;
 
 use crate::map::UnreadableEntry;
@@ -16,8 +19,10 @@ use crate::state::{Stateful, UnreadableState, format_of};
 use crate::stored::Loaded;
 
 pub use entries::{KeyReader, MapReader};
+pub use history::{ChangeRange, HistoryReader};
 pub use keys::StateList;
 pub use tidings_actors::cluster::ReadStateError;
+pub use watch::{NoChange, Update, Watch};
 
 /// Why a [`Publisher`] query failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -51,6 +56,18 @@ pub enum StateError {
         /// The entry, and why it does not fit.
         source: UnreadableEntry,
     },
+    /// A stored change does not fit the type of its history in this process.
+    #[error("key {key:?} of {service}: change {number} cannot be read: {reason}")]
+    UnreadableChange {
+        /// The service's name.
+        service: &'static str,
+        /// The key that was read.
+        key: String,
+        /// The number of the change.
+        number: u64,
+        /// It has a newer version, or cannot be decoded.
+        reason: String,
+    },
     /// A range [with the state](crate::map::MapRange::with_state) needs several reads, and the entries of the key kept
     /// changing between them.
     #[error(
@@ -83,7 +100,38 @@ impl Publisher {
         let key = key.to_string();
         let query = KeyQuery { group: group_of::<S>()?, key: key.clone() };
         let reading = self.handle.read_key(query).await.map_err(read_failed::<S>)?;
-        decode_state::<S>(&key, reading.state)
+        self.decode_state::<S>(&key, reading.state)
+    }
+
+    /// Decodes the version and the JSON that a read has found.
+    fn decode_state<S: Service + Stateful>(
+        &self,
+        key: &str,
+        stored: Option<(u32, String)>,
+    ) -> Result<Option<S::State>, StateError> {
+        self.decode_stored::<S>(
+            key,
+            stored.map(|(version, json)| MapEntry { version, json: json.into() }),
+        )
+    }
+
+    fn decode_stored<S: Service + Stateful>(
+        &self,
+        key: &str,
+        stored: Option<MapEntry>,
+    ) -> Result<Option<S::State>, StateError> {
+        let Some(MapEntry { version, json }) = stored else { return Ok(None) };
+        if version > S::VERSION {
+            let reader =
+                OldReader { group: group_of::<S>()?, version, supported: S::VERSION, name: None };
+            self.handle.cluster().note_old_reader(reader);
+        }
+        match Loaded::decode(&format_of::<S>(), version, &json) {
+            Ok(loaded) => Ok(Some(loaded.into_value())),
+            Err(source) => {
+                Err(StateError::Unreadable { service: S::NAME, key: key.to_owned(), source })
+            }
+        }
     }
 }
 
@@ -93,18 +141,4 @@ fn group_of<S: Service>() -> Result<GroupName, StateError> {
 
 const fn read_failed<S: Service>(source: ReadStateError) -> StateError {
     StateError::Read { service: S::NAME, source }
-}
-
-/// Decodes the version and the JSON that a read has found.
-fn decode_state<S: Service + Stateful>(
-    key: &str,
-    stored: Option<(u32, String)>,
-) -> Result<Option<S::State>, StateError> {
-    let Some((version, json)) = stored else { return Ok(None) };
-    match Loaded::decode(&format_of::<S>(), version, &json.into()) {
-        Ok(loaded) => Ok(Some(loaded.into_value())),
-        Err(source) => {
-            Err(StateError::Unreadable { service: S::NAME, key: key.to_owned(), source })
-        }
-    }
 }

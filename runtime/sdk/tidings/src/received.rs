@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tidings_api::payload::is_tombstone;
 use tidings_types::ask::{ANSWERS_TYPE_PREFIX, answers_type};
 use tidings_types::filter::ANY_TYPE;
+use tidings_types::layout::keyed_copy::original_type;
 use tidings_types::layout::records;
 use tidings_types::limits::GROUP_TYPES_MAX;
 use tidings_types::name::{TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX};
@@ -94,7 +95,7 @@ impl<E: Event> Received for E {
             return E::tombstone().ok_or_else(|| DecodeError::new("the event is a tombstone"));
         }
         match E::UPGRADES {
-            Some(_) => decode_as(event.kind(), event.payload()),
+            Some(_) => decode_as(original_type(event.kind()), event.payload()),
             None => E::decode(event.payload()),
         }
     }

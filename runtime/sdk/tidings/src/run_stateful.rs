@@ -117,7 +117,7 @@ async fn handle_with_row(
             row.state = encoded.json;
             next_state = encoded.loaded;
         }
-        cx.apply_edits(&mut row, worker_context.handles_timers)
+        cx.apply_edits(&mut row, &kept.row.state, worker_context.handles_timers)
     });
     let StateCx { cx, .. } = cx;
     let result = match changed {

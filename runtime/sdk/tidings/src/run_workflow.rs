@@ -270,7 +270,7 @@ async fn store_changes(
     }
     // Each `once` has applied its own timers, so these are only the engine's, which have their handler.
     cx.edits.extend(EntryWrites::default(), changes.timers);
-    let writes = cx.apply_edits(&mut row, true)?;
+    let writes = cx.apply_edits(&mut row, &kept.row.state, true)?;
     // A `once` may have changed the state that an ordinary handler left decoded.
     kept.state = None;
     let cx = cx.cx;

@@ -298,6 +298,16 @@ pub enum PlanError {
         /// Name of the service.
         service: &'static str,
     },
+    /// A handler cannot have `key_by`.
+    #[error("service {service}: the handler of {event_type} has `key_by`, so it {rule}")]
+    KeyBy {
+        /// Name of the service.
+        service: &'static str,
+        /// The event type of that handler.
+        event_type: &'static str,
+        /// The rule that it breaks.
+        rule: &'static str,
+    },
     /// A workflow has an invalid event type or option, or the service cannot store its runs.
     #[error("service {service}: {reason}")]
     Workflow {
@@ -368,6 +378,7 @@ fn checked_spec(
     let service = plan.name;
     let name = GroupName::new(service).map_err(|source| PlanError::Name { service, source })?;
     add_workflows(&mut plan).map_err(|reason| PlanError::Workflow { service, reason })?;
+    split_key_by(&mut plan)?;
     let schedules =
         schedules(&plan, &name).map_err(|reason| PlanError::Schedule { service, reason })?;
     let mut topics = topics_of(&plan)?;
@@ -426,6 +437,21 @@ pub(crate) fn node_task(task: TaskSpec) -> Result<ServiceSpec, PlanError> {
     let service = task.name;
     let name = GroupName::new(service).map_err(|source| PlanError::Name { service, source })?;
     Ok(ServiceSpec::of_task(name, task))
+}
+
+fn split_key_by(plan: &mut ErasedPlan) -> Result<(), PlanError> {
+    let service = plan.name;
+    let mut copiers = Vec::new();
+    for planned in &mut plan.handlers {
+        let event_type = planned.kind();
+        copiers.extend(planned.split_off_key_by().map_err(|rule| PlanError::KeyBy {
+            service,
+            event_type,
+            rule,
+        })?);
+    }
+    plan.handlers.append(&mut copiers);
+    Ok(())
 }
 
 fn add_workflows(plan: &mut ErasedPlan) -> Result<(), String> {

@@ -17,7 +17,7 @@ use crate::mixed_batch::run_mixed_batch;
 use crate::projection_check::{IN_CONSTRUCTOR, ProjectionCheck, outlives_process};
 use crate::publish::IN_WORKER;
 use crate::worker_context::WorkerContext;
-use crate::{run, run_stateful, run_workflow};
+use crate::{run, run_key_by, run_stateful, run_workflow};
 
 /// Creates and stops the values of one service type.
 pub(crate) struct Lifecycle {
@@ -177,6 +177,9 @@ async fn run_same_type(
             }
             ErasedSingle::Stateful(handler) => {
                 run_stateful::handle(service, handler, worker_context, events, delivery).await
+            }
+            ErasedSingle::KeyBy(key_of) => {
+                run_key_by::handle(key_of, worker_context, events, &delivery)
             }
             ErasedSingle::Expiry => run_stateful::expire(worker_context, events, &delivery),
         };

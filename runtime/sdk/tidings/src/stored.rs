@@ -56,11 +56,12 @@ pub enum UnreadableState {
     },
 }
 
-/// Whether a value is a state or an entry.
+/// Whether a value is a state, an entry of a map, or a change in a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     State,
     Entry,
+    Change,
 }
 
 /// How the values of one service or of one map are stored.
@@ -86,12 +87,27 @@ pub(crate) struct Encoded {
     pub(crate) loaded: Option<Loaded>,
 }
 
+impl UnreadableState {
+    /// The reason, for a sentence about an entry or a change.
+    pub(crate) fn into_reason(self) -> String {
+        match self {
+            Self::Newer { stored, known } => format!(
+                "it has version {stored}, but this process only supports versions up to {known}"
+            ),
+            Self::Undecodable { version, reason } => {
+                format!("it has version {version} and cannot be decoded: {reason}")
+            }
+        }
+    }
+}
+
 impl Kind {
     /// Where an author converts the values of earlier versions.
     const fn upgrade_name(self) -> &'static str {
         match self {
             Self::State => "`Stateful::upgrade`",
             Self::Entry => "the upgrade of `Map::version`",
+            Self::Change => "the upgrade of `History::version`",
         }
     }
 
@@ -99,6 +115,7 @@ impl Kind {
         let version = match self {
             Self::State => "`Stateful::VERSION`",
             Self::Entry => "the version of the map",
+            Self::Change => "the version of the history",
         };
         format!("raise {version} and convert it in {}", self.upgrade_name())
     }

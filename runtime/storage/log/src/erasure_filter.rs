@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{Read, Seek, SeekFrom};
 use std::sync::Arc;
 
-use tidings_types::erasure::Erasure;
+use tidings_types::erasure::{Erasure, erased_by};
 use tidings_types::id::TopicId;
 use tidings_types::offset::LogIndex;
 
@@ -78,7 +78,8 @@ impl ErasureFilter {
         let topic = block.offset_range.topic;
         let index = block.index;
         block.retain(|_, event| {
-            let mut erasures = self.by_key_hash.get(&event.key_hash).into_iter().flatten();
+            let mut erasures =
+                erased_by(event).filter_map(|hash| self.by_key_hash.get(&hash)).flatten();
             !erasures.any(|erasure| erasure.hides(topic, index, event))
         })
     }

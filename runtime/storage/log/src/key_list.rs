@@ -5,6 +5,7 @@
 //! ```
 
 use bytes::BufMut;
+use tidings_types::erasure::erased_by;
 
 use crate::block::Block;
 use crate::disk::Disk;
@@ -13,8 +14,12 @@ pub(crate) struct KeyList(Vec<u32>);
 
 impl KeyList {
     pub(crate) fn of(blocks: &[Block]) -> Self {
-        let events = blocks.iter().flat_map(Block::events).filter(|(_, it)| !it.key().is_empty());
-        let mut hashes: Vec<_> = events.map(|(_, event)| event.key_hash as u32).collect();
+        let mut hashes = Vec::new();
+        for (_, event) in blocks.iter().flat_map(Block::events) {
+            if !event.key().is_empty() {
+                hashes.extend(erased_by(&event).map(|hash| hash as u32));
+            }
+        }
         hashes.sort_unstable();
         hashes.dedup();
         Self(hashes)

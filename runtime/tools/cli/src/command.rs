@@ -10,6 +10,8 @@ mod answers;
 
 mod entries;
 
+mod history;
+
 mod cluster_flags;
 
 mod backup_location;

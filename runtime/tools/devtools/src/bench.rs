@@ -32,6 +32,8 @@ mod ask;
 
 mod sizes;
 
+mod watch;
+
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -60,8 +62,10 @@ pub enum Command {
     Latency(latency::Args),
     /// Measure request-reply latency to a stateful service, one request at a time, compared with a publish
     Ask(ask::Args),
-    /// Compare CPU time per entry and per request in small and large maps and asks
+    /// Compare CPU time per operation in small and large maps, asks and histories
     Sizes(sizes::Args),
+    /// Measure how soon a change reaches many watchers, compared with a reply, and their memory
+    Watch(watch::Args),
     /// Measure write and fdatasync as the log uses them: the upper bound for durable publishes
     Disk(disk::Args),
     /// An additional benchmark node; started by `e2e`
@@ -86,6 +90,7 @@ pub fn run(context: &Context, command: Command) -> Result<(), CliError> {
         Command::Latency(args) => latency::run(context, args),
         Command::Ask(args) => ask::run(context, args),
         Command::Sizes(args) => sizes::run(context, args),
+        Command::Watch(args) => watch::run(context, args),
         Command::Disk(args) => disk::run(context, args),
         Command::Member(args) => member::run(args),
         Command::Client(args) => client::run(args),

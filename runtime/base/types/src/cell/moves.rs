@@ -254,4 +254,10 @@ pub enum MoveRefused {
          {service}` for the move"
     )]
     Renamed { cell: u16, service: GroupName },
+    /// It refuses the start of a service.
+    #[error(
+        "the service {service} has a handler with key_by, which a cell cannot run, because the new key may belong to \
+         another cell; let the handler emit an event with that key to a shared topic instead"
+    )]
+    KeyedCopies { service: GroupName },
 }

@@ -1,7 +1,7 @@
 //! A row: the state and the timers of one key of a stateful group.
 //!
 //! ```text
-//!   row        version u32 · n_timers u8 · [maps len u16 · map … · revision] · timer … · state, as JSON up to the end
+//!   row        version u32 · n_timers u8 · [maps len u16 · map … · revision · [history]] · timer … · state, as JSON up to the end
 //!   map        name len u8 · name · n_entries u64 · n_bytes u64
 //!   revision   number u64 · digest u64
 //!   timer      due_ms u64 · token u64 · name len u8 · name
@@ -16,6 +16,8 @@
 //!
 //! The next bit says that the row has a revision, and the totals of its [maps](super::entries). A worker does not know
 //! which entries it replaces, so the leader writes these totals, and [`row_hash`] leaves them out.
+//!
+//! If the highest bit of `maps len` is set, the head of the key's [history](super::history) follows the revision.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -24,6 +26,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::byte_reader::{ByteReader, Malformed};
 use super::compression::{Compressed, compress};
 use super::entries::{EntryWrites, Revision};
+use super::history::HistoryHead;
 use crate::limits::{
     COMPRESSED_BYTES_MIN, KEY_MAPS_MAX, MAP_NAME_BYTES_MAX, ROW_TIMERS_MAX, STATE_BYTES_MAX,
     TIMER_NAME_BYTES_MAX,
@@ -39,6 +42,8 @@ const REVISION_BIT: u8 = 0x40;
 const N_TIMERS_MASK: u8 = !(COMPRESSED_BIT | REVISION_BIT);
 const _: () = assert!(ROW_TIMERS_MAX <= N_TIMERS_MASK as usize);
 const REVISION_BYTES: usize = 16;
+/// The bit in the length of the maps which says that the row has a history.
+const HISTORY_BIT: u16 = 0x8000;
 /// The size of a map besides its name.
 const MAP_FIXED_BYTES: usize = 17;
 
@@ -56,6 +61,8 @@ pub struct Row {
     /// The maps that have entries in the store. The leader sets them, so they lack the writes that are not committed.
     /// A worker only adds the names of new reserved maps, which a later deletion must keep.
     pub maps: Vec<MapTotals>,
+    /// Only a row with a revision can have a history.
+    pub history: Option<HistoryHead>,
 }
 
 /// The size of one map of a key.
@@ -82,7 +89,7 @@ pub struct RowTimer {
 /// The hash by which the leader recognizes the row that a handler has seen. It leaves out [`Row::maps`].
 pub fn row_hash(row: &[u8]) -> u64 {
     match AroundMaps::of(row) {
-        Some(AroundMaps { header, rest }) => xxh3_64_with_seed(rest, xxh3_64(header)),
+        Some(AroundMaps { header, rest, .. }) => xxh3_64_with_seed(rest, xxh3_64(header)),
         None => xxh3_64(row),
     }
 }
@@ -116,14 +123,14 @@ pub fn state_bytes(row: &[u8]) -> usize {
 
 /// An encoded row with these maps in place of its own. A row that is left with nothing but its revision is deleted.
 pub(super) fn replace_maps(row: Bytes, maps: &[MapTotals]) -> Bytes {
-    let Some(AroundMaps { header, rest }) = AroundMaps::of(&row) else { return row };
+    let Some(AroundMaps { header, has_history, rest }) = AroundMaps::of(&row) else { return row };
     if maps.is_empty() && rest.len() == REVISION_BYTES {
         return Bytes::new();
     }
     let mut bytes =
         BytesMut::with_capacity(HEADER_BYTES + size_of::<u16>() + maps_bytes(maps) + rest.len());
     bytes.put_slice(header);
-    put_maps(maps, &mut bytes);
+    put_maps(maps, has_history, &mut bytes);
     bytes.put_slice(rest);
     bytes.freeze()
 }
@@ -136,7 +143,10 @@ fn has_bit(row: &[u8], bit: u8) -> bool {
 fn stored_state(row: &[u8]) -> Option<&[u8]> {
     let (&[.., n_timers], mut rest) = row.split_first_chunk::<HEADER_BYTES>()?;
     if has_revision(row) {
-        rest = AroundMaps::of(row)?.rest.get(REVISION_BYTES..)?;
+        let around = AroundMaps::of(row)?;
+        rest = around
+            .rest
+            .get(REVISION_BYTES + usize::from(around.has_history) * HistoryHead::BYTES..)?;
     }
     for _ in 0..(n_timers & N_TIMERS_MASK) {
         let (&[.., name_bytes], after) = rest.split_first_chunk::<TIMER_HEADER_BYTES>()?;
@@ -148,7 +158,8 @@ fn stored_state(row: &[u8]) -> Option<&[u8]> {
 /// The bytes of an encoded row before and after its maps.
 struct AroundMaps<'a> {
     header: &'a [u8],
-    /// The revision, the timers and the state.
+    has_history: bool,
+    /// The revision, the history, the timers and the state.
     rest: &'a [u8],
 }
 
@@ -157,7 +168,9 @@ impl<'a> AroundMaps<'a> {
     fn of(row: &'a [u8]) -> Option<Self> {
         let (header, rest) = row.split_at_checked(HEADER_BYTES).filter(|_| has_revision(row))?;
         let (length, rest) = rest.split_first_chunk()?;
-        Some(Self { header, rest: rest.get(usize::from(u16::from_le_bytes(*length))..)? })
+        let length = u16::from_le_bytes(*length);
+        let rest = rest.get(usize::from(length & !HISTORY_BIT)..)?;
+        Some(Self { header, has_history: length & HISTORY_BIT != 0, rest })
     }
 }
 
@@ -198,9 +211,12 @@ impl Row {
         let n_timers = u8::try_from(self.timers.len()).expect("a key has few timers");
         if let Some(Revision { number, digest }) = self.revision {
             bytes.put_u8(n_timers | REVISION_BIT);
-            put_maps(&self.maps, &mut bytes);
+            put_maps(&self.maps, self.history.is_some(), &mut bytes);
             bytes.put_u64_le(number);
             bytes.put_u64_le(digest);
+            if let Some(history) = self.history {
+                history.put(&mut bytes);
+            }
         } else {
             bytes.put_u8(n_timers);
         }
@@ -213,8 +229,10 @@ impl Row {
         if self.timers.is_empty() && self.state.is_empty() && self.revision.is_none() {
             return 0;
         }
-        let of_entries =
-            self.revision.map_or(0, |_| size_of::<u16>() + maps_bytes(&self.maps) + REVISION_BYTES);
+        let of_history = self.history.map_or(0, |_| HistoryHead::BYTES);
+        let of_entries = self
+            .revision
+            .map_or(0, |_| size_of::<u16>() + maps_bytes(&self.maps) + REVISION_BYTES + of_history);
         HEADER_BYTES - 1 + of_entries + timers_bytes(&self.timers) + self.state.len()
     }
 
@@ -242,6 +260,11 @@ impl Row {
         Ok(Self::parse_stored(bytes)?.0.maps)
     }
 
+    /// The history of an encoded row. Its state is not decompressed.
+    pub fn history_in(bytes: Bytes) -> Result<Option<HistoryHead>, Malformed> {
+        Ok(Self::parse_stored(bytes)?.0.history)
+    }
+
     /// The row with its state as it is stored, and whether that is compressed.
     pub(super) fn parse_stored(bytes: Bytes) -> Result<(Self, bool), Malformed> {
         if bytes.is_empty() {
@@ -252,26 +275,32 @@ impl Row {
         let n_timers = reader.u8()?;
         let mut maps = Vec::new();
         let mut revision = None;
+        let mut history = None;
         if n_timers & REVISION_BIT != 0 {
-            maps = read_maps(&mut reader)?;
+            let length = reader.u16()?;
+            maps = read_maps(reader.bytes((length & !HISTORY_BIT).into())?)?;
             revision = Some(Revision { number: reader.u64()?, digest: reader.u64()? });
+            if length & HISTORY_BIT != 0 {
+                history = Some(HistoryHead::read(&mut reader)?);
+            }
         }
         let timers = read_timers(n_timers & N_TIMERS_MASK, &mut reader)?;
         if reader.n_left() > STATE_BYTES_MAX {
             return Err(reader.malformed("the state is too large"));
         }
         Ok((
-            Self { version, timers, state: reader.rest(), revision, maps },
+            Self { version, timers, state: reader.rest(), revision, maps, history },
             n_timers & COMPRESSED_BIT != 0,
         ))
     }
 
-    /// Deletes the state, and all timers and maps that are not [reserved](is_reserved). Returns the writes to store
+    /// Deletes the state, the history, and all timers and maps that are not [reserved](is_reserved). Returns the writes to store
     /// with the row.
     pub fn delete_state(&mut self) -> EntryWrites {
         let writes = EntryWrites { clears_all: self.revision.is_some(), ..EntryWrites::default() };
         self.version = 0;
         self.state = Bytes::new();
+        self.history = None;
         self.timers.retain(|timer| is_reserved(&timer.name));
         self.maps.retain(|map| is_reserved(&map.name));
         self.revision = self.revision.filter(|_| !self.maps.is_empty()).map(|it| it.after(&writes));
@@ -344,8 +373,9 @@ fn maps_bytes(maps: &[MapTotals]) -> usize {
     maps.iter().map(|map| MAP_FIXED_BYTES + map.name.len()).sum()
 }
 
-fn put_maps(maps: &[MapTotals], bytes: &mut BytesMut) {
-    bytes.put_u16_le(u16::try_from(maps_bytes(maps)).expect("a key has few maps"));
+fn put_maps(maps: &[MapTotals], has_history: bool, bytes: &mut BytesMut) {
+    let length = u16::try_from(maps_bytes(maps)).expect("a key has few maps");
+    bytes.put_u16_le(if has_history { length | HISTORY_BIT } else { length });
     for MapTotals { name, n_entries, n_bytes } in maps {
         bytes.put_u8(u8::try_from(name.len()).expect("a checked name is short"));
         bytes.put_slice(name.as_bytes());
@@ -354,9 +384,8 @@ fn put_maps(maps: &[MapTotals], bytes: &mut BytesMut) {
     }
 }
 
-fn read_maps(reader: &mut ByteReader) -> Result<Vec<MapTotals>, Malformed> {
-    let n_bytes = reader.u16()?;
-    let mut reader = ByteReader::new("row", reader.bytes(n_bytes.into())?);
+fn read_maps(bytes: Bytes) -> Result<Vec<MapTotals>, Malformed> {
+    let mut reader = ByteReader::new("row", bytes);
     let mut maps = Vec::new();
     while reader.n_left() > 0 {
         let name_bytes = usize::from(reader.u8()?);
@@ -430,6 +459,7 @@ mod tests {
             state: state.into(),
             revision: Some(Revision { number: 4, digest: 5 }),
             maps: vec![MapTotals { name: "m".to_owned(), n_entries: 6, n_bytes: 7 }],
+            history: None,
         }
     }
 
@@ -442,6 +472,25 @@ mod tests {
         assert_eq!(row.encode(), &golden[..]);
         assert_eq!(row.n_bytes(), golden.len());
         assert_eq!(Row::parse(Bytes::from_static(golden)), Ok(row));
+    }
+
+    #[test]
+    fn row_with_a_history_has_its_golden_bytes_and_keeps_it_when_its_maps_change() {
+        let golden = Bytes::from_static(
+            b"\x01\0\0\0\x40\0\x80\x04\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\
+            \x06\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0{}",
+        );
+        let row = Row::parse(golden.clone()).unwrap();
+        assert_eq!(
+            row.history.map(|head| [head.id, head.first, head.last, head.digest]),
+            Some([6, 7, 8, 9])
+        );
+        assert_eq!(
+            (row.encode(), row.n_bytes(), state_bytes(&golden)),
+            (golden.clone(), golden.len(), 2)
+        );
+        let maps = with_entries("").maps;
+        assert_eq!(Row::parse(replace_maps(golden, &maps)), Ok(Row { maps, ..row }));
     }
 
     #[test]

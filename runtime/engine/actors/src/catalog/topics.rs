@@ -59,6 +59,15 @@ impl TopicTable {
         self.read(|inner| inner.ids.get(name).copied())
     }
 
+    /// As [`Self::id`], but also finds a topic that this instance may only read. The newest of a name has the highest id.
+    pub fn readable_id(&self, name: &TopicName) -> Option<TopicId> {
+        self.id(name).or_else(|| {
+            self.read(|inner| {
+                inner.read_only.iter().rfind(|&(_, known)| known == name).map(|(&id, _)| id)
+            })
+        })
+    }
+
     pub fn contains(&self, id: TopicId) -> bool {
         self.read(|inner| inner.names.contains_key(&id))
     }

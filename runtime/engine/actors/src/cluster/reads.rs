@@ -8,11 +8,15 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tidings_types::ask::{AnswersPage, AnswersQuery};
 use tidings_types::layout::entries::{ExpectedRevision, MapEntry, Revision};
+use tidings_types::layout::history::HISTORY_MAP;
 use tidings_types::limits::{
     ENTRY_NAME_BYTES_MAX, ENVELOPE_BYTES_MAX, EVENT_BYTES_MAX, FRAME_BYTES_MAX, KEY_BYTES_MAX,
     MAP_NAME_BYTES_MAX, STORE_PAGE_BYTES_MAX, STORE_PAGE_ITEMS_MAX,
 };
 use tidings_types::name::GroupName;
+use tidings_types::watch::Update;
+
+use crate::cluster::histories::{ChangesQuery, ChangesReading, WatchQuery};
 
 /// The largest encoded [`StoreQuery`] of an instance.
 pub const STORE_QUERY_BYTES_MAX: usize = FRAME_BYTES_MAX - ENVELOPE_BYTES_MAX;
@@ -119,6 +123,10 @@ pub enum StoreQuery {
     Entries(EntryQuery),
     Keys(KeysQuery),
     Answers(GroupName, AnswersQuery),
+    Changes(ChangesQuery),
+    /// The state that was committed together with the change of this number.
+    PastState(KeyQuery, u64),
+    Updates(WatchQuery),
 }
 
 /// The result of the [`StoreQuery`] with the same variant.
@@ -128,6 +136,9 @@ pub enum StoreReading {
     Entries(EntryReading),
     Keys(KeysReading),
     Answers(AnswersPage),
+    Changes(ChangesReading),
+    PastState(Option<MapEntry>),
+    Updates(Vec<Update>),
 }
 
 /// Why keyed state cannot be read. Nothing was changed, so the read can be repeated.
@@ -169,6 +180,17 @@ pub enum ReadStateError {
         /// Names the part of the query, and its limit.
         reason: String,
     },
+    /// The change was trimmed or deleted, or has not happened yet.
+    #[error("the key's history has no change {number}")]
+    NoSuchChange {
+        /// The number that was asked for.
+        number: u64,
+    },
+    /// Retention, compaction or an erasure has removed the event.
+    #[error(
+        "the time at which the event was stored is unknown, because its topic no longer has it"
+    )]
+    EventGone,
 }
 
 impl StoreQuery {
@@ -177,6 +199,9 @@ impl StoreQuery {
             Self::Key(KeyQuery { group, .. })
             | Self::Entries(EntryQuery { group, .. })
             | Self::Keys(KeysQuery { group, .. })
+            | Self::Changes(ChangesQuery { group, .. })
+            | Self::PastState(KeyQuery { group, .. }, _)
+            | Self::Updates(WatchQuery { group, .. })
             | Self::Answers(group, _) => group,
         }
     }
@@ -185,6 +210,19 @@ impl StoreQuery {
     /// node is behind. Only the error of a store that is up to date is final.
     pub const fn is_self_checking(&self) -> bool {
         matches!(self, Self::Entries(EntryQuery { expected: Some(_), .. }) | Self::Answers(..))
+    }
+}
+
+impl StoreReading {
+    /// The result of a [`StoreQuery::Updates`].
+    ///
+    /// # Errors
+    /// If it belongs to another query.
+    pub fn into_updates(self) -> Result<Vec<Update>, ReadStateError> {
+        match self {
+            Self::Updates(updates) => Ok(updates),
+            _ => Err(ReadStateError::other_reading()),
+        }
     }
 }
 
@@ -203,6 +241,9 @@ impl EntryQuery {
             _ if !(1..=MAP_NAME_BYTES_MAX).contains(&n_map_bytes) => format!(
                 "the name of a map has {n_map_bytes} bytes; it must have 1 to {MAP_NAME_BYTES_MAX}"
             ),
+            _ if self.map == HISTORY_MAP => {
+                format!("{HISTORY_MAP} is the key's history, and no map")
+            }
             EntrySelection::Names(names) if names.len() > STORE_PAGE_ITEMS_MAX => {
                 format!("{} names exceed the limit of {STORE_PAGE_ITEMS_MAX} per read", names.len())
             }
@@ -216,6 +257,10 @@ impl ReadStateError {
     /// A read that has failed with this error.
     pub fn unavailable(error: impl ToString) -> Self {
         Self::Unavailable { reason: error.to_string() }
+    }
+
+    pub(crate) fn other_reading() -> Self {
+        Self::unavailable("the leader has answered another query")
     }
 
     /// A read for which no leader has answered.

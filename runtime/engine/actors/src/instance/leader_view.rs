@@ -1,10 +1,12 @@
 //! The replicated state as an instance sees it: through the answers of the leader.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use tidings_api::RunResultInfo;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, NodeId, TopicId};
@@ -14,23 +16,27 @@ use tidings_types::limits::{
     STORE_PAGE_BYTES_MAX,
 };
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::TopicOffset;
 use tidings_types::version::ClusterVersion;
+use tidings_types::watch::Update;
 use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::Catalog;
 use crate::cluster::{
     BoxFuture, CancelError, CancelRequest, CancelScheduled, Cancelled, Cluster, Goal,
-    GroupPosition, NewSchema, ReadStateError, RunLookupError, RunQuery, STORE_QUERY_BYTES_MAX,
-    StoreQuery, StoreReading, Wait, WaitEnd,
+    GroupPosition, NewSchema, OldReader, ReadStateError, RunLookupError, RunQuery,
+    STORE_QUERY_BYTES_MAX, StoreQuery, StoreReading, Wait, WaitEnd, WatchQuery,
 };
 use crate::error::{CallError, CommandError};
-use crate::instance::rpcs::{DescribeCluster, Position, ServedElsewhere, call, send};
+use crate::instance::rpcs::{DescribeCluster, Position, ServedElsewhere, StoredTime, call, send};
 use crate::messages::pubsub_client::{PubSubClient, RETRY_INTERVAL};
 use crate::messages::rpc::Rpc;
 
 /// The reads of the store that an instance has under way. Their pages share the link with its deliveries.
 const READS_MAX: usize = 32;
+/// How often the leader is told that the state of one group is too new.
+const OLD_READER_INTERVAL: Duration = Duration::from_secs(10);
 
 const _: () = assert!(
     (READS_MAX * (STORE_PAGE_BYTES_MAX + STATE_BYTES_MAX)) as u64 <= LINK_UNCONFIRMED_BYTES_MAX / 2,
@@ -43,9 +49,9 @@ pub(crate) struct LeaderView {
     catalog: Arc<Catalog>,
     /// Whether the leader has described the cluster at least once.
     has_view: AtomicBool,
-    /// The cluster version of the last view.
-    version: AtomicU16,
     reads: Semaphore,
+    /// When the leader was last told that the state of each group is too new.
+    old_reads: Mutex<BTreeMap<GroupName, Instant>>,
 }
 
 impl LeaderView {
@@ -54,8 +60,8 @@ impl LeaderView {
             pubsub,
             catalog,
             has_view: AtomicBool::new(false),
-            version: AtomicU16::new(ClusterVersion::FIRST.get()),
             reads: Semaphore::const_new(READS_MAX),
+            old_reads: Mutex::new(BTreeMap::new()),
         }
     }
 
@@ -69,7 +75,7 @@ impl LeaderView {
         let view = call(&self.pubsub, &rpc).await?;
         catalog.topics.renew(&topics, view.topics);
         catalog.cell.send_replace(view.cell);
-        self.version.store(view.version.get(), Ordering::Relaxed);
+        catalog.set_version(view.version);
         self.has_view.store(true, Ordering::Release);
         catalog.topics.set_limits(&view.full_schedules, &view.disk_quotas);
         Ok(view.nodes)
@@ -77,11 +83,10 @@ impl LeaderView {
 
     /// Whether the cluster has reached a version. An older leader would decline that version's RPCs until they time out.
     async fn has_version(&self, version: ClusterVersion) -> Result<bool, CommandError> {
-        let is_reached = || self.version.load(Ordering::Relaxed) >= version.get();
-        if !is_reached() {
+        if !self.catalog.has_version(version) {
             self.refresh().await?;
         }
-        Ok(is_reached())
+        Ok(self.catalog.has_version(version))
     }
 }
 
@@ -172,6 +177,38 @@ impl Cluster for LeaderView {
             StoreQuery::decode_reply(&reply)
                 .unwrap_or_else(|error| Err(ReadStateError::unavailable(error)))
         })
+    }
+
+    /// The leader decides how long it waits. The updates come with a read, because only few reads may share the link.
+    fn watch(
+        &self,
+        query: WatchQuery,
+        _: Duration,
+    ) -> BoxFuture<'_, Result<Vec<Update>, ReadStateError>> {
+        Box::pin(async move {
+            if query.after.is_some()
+                && !call(&self.pubsub, &query).await.map_err(|_| ReadStateError::no_leader())?
+            {
+                return Ok(Vec::new());
+            }
+            self.read_store(StoreQuery::Updates(query)).await?.into_updates()
+        })
+    }
+
+    fn stored_ms(&self, event: TopicOffset) -> BoxFuture<'_, Result<u64, ReadStateError>> {
+        Box::pin(async move {
+            call(&self.pubsub, &StoredTime(event)).await.map_err(|_| ReadStateError::no_leader())?
+        })
+    }
+
+    fn note_old_reader(&self, reader: OldReader) {
+        let mut old_reads = self.old_reads.lock();
+        if old_reads.get(&reader.group).is_some_and(|at| at.elapsed() < OLD_READER_INTERVAL) {
+            return;
+        }
+        old_reads.insert(reader.group.clone(), Instant::now());
+        let pubsub = self.pubsub.clone();
+        tokio::spawn(async move { call(&pubsub, &reader).await });
     }
 
     fn run_result(&self, query: RunQuery) -> BoxFuture<'_, Result<RunResultInfo, RunLookupError>> {

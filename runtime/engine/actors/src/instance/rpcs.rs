@@ -11,13 +11,14 @@ use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::limits::{CALL_TIMEOUT, LEADER_WAIT_MAX};
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::TopicOffset;
 use tidings_types::version::ClusterVersion;
 use tokio::time::{Instant, sleep};
 
 use crate::catalog::topics::VisibleTopic;
 use crate::cluster::{
-    CancelError, CancelRequest, CancelScheduled, Cancelled, GroupPosition, NewSchema,
-    ReadStateError, RunLookupError, RunQuery, StoreQuery, StoreReading, Wait, WaitEnd,
+    CancelError, CancelRequest, CancelScheduled, Cancelled, GroupPosition, NewSchema, OldReader,
+    ReadStateError, RunLookupError, RunQuery, StoreQuery, StoreReading, Wait, WaitEnd, WatchQuery,
 };
 use crate::error::CommandError;
 use crate::messages::peer_message::{PeerReply, PeerRequest};
@@ -36,6 +37,9 @@ rpc!(CancelRequest, "cancel", Result<Cancelled, CancelError>);
 rpc!(RunQuery, "run_result", Result<RunResultInfo, RunLookupError>);
 // Since cluster version 2. As JSON, the largest schema could exceed `RPC_BYTES_MAX`.
 rpc!(NewSchema, "find_renamed_field", Result<Option<String>, CommandError>, Binary);
+// Since cluster version 2. The reply says whether the watcher has something to read, and comes after a few seconds if not.
+rpc!(WatchQuery, "await_updates", bool);
+rpc!(OldReader, "note_old_reader", ());
 // Cells also send these two to each other.
 rpc!(CancelScheduled, "cancel_scheduled", Result<Cancelled, CancelError>);
 rpc!(StoreQuery, "read_store", Result<StoreReading, ReadStateError>, Binary);
@@ -52,6 +56,11 @@ rpc!(DescribeCluster, "describe_cluster", ClusterView);
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Position(pub GroupName);
 rpc!(Position, "position", Option<GroupPosition>);
+
+/// See [`Cluster::stored_ms`](crate::cluster::Cluster::stored_ms). Since cluster version 2.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StoredTime(pub TopicOffset);
+rpc!(StoredTime, "stored_time", Result<u64, ReadStateError>);
 
 /// Selects the groups whose handlers also run in another process.
 #[derive(Debug, Serialize, Deserialize)]

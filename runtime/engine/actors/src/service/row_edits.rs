@@ -1,12 +1,14 @@
 //! The row of a key around one handler call, in any language: its fired timer, and the changes of the handler.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::time::Duration;
 
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::backoff::Backoff;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::entries::{BadEntry, EntryWrites, Revision};
+use tidings_types::layout::history::{AppendingCall, HISTORY_MAP, NewChanges};
 use tidings_types::layout::row::{MapTotals, Row, RowTimer};
 use tidings_types::limits::{
     KEY_MAPS_MAX, KEY_TIMERS_MAX, TIMER_NAME_BYTES_MAX, TRANSACTION_BYTES_MAX,
@@ -24,6 +26,8 @@ pub struct RowEdits {
     edits: Vec<RowEdit>,
     /// The writes to the maps of the key.
     pub entries: EntryWrites,
+    /// The changes for the key's history.
+    pub changes: NewChanges,
 }
 
 /// One change of the timers, or the deletion of the state with its timers and entries. Reserved ones stay.
@@ -48,6 +52,7 @@ impl RowEdits {
     pub fn push(&mut self, edit: RowEdit) {
         if matches!(edit, RowEdit::Delete) {
             self.entries.clear_all();
+            self.changes.values.clear();
         }
         self.edits.push(edit);
     }
@@ -70,6 +75,38 @@ impl RowEdits {
 
     pub fn sets_timer(&self) -> bool {
         self.edits.iter().any(|edit| matches!(edit, RowEdit::SetTimer { .. }))
+    }
+
+    /// Turns the changes into writes of entries, and updates the history of a row that has its new state already. Call it
+    /// before [`Self::apply`].
+    ///
+    /// # Errors
+    /// The text for a dead letter, if a limit is exceeded.
+    pub fn append_changes(
+        &mut self,
+        row: &mut Row,
+        state_before: &[u8],
+        delivery: &Delivery,
+    ) -> Result<(), String> {
+        if self.entries.maps.contains_key(HISTORY_MAP) {
+            return Err(format!("the map name {HISTORY_MAP} is reserved for the key's history"));
+        }
+        if self.deletes() {
+            row.history = None;
+        }
+        if self.changes.values.is_empty() {
+            return Ok(());
+        }
+        let call = AppendingCall {
+            new_id: delivery.revision_origin().digest,
+            time_ms: delivery.event.time_ms,
+            state_before,
+            state_after: &row.state,
+            state_version: row.version,
+        };
+        let appended = mem::take(&mut self.changes).append(row.history, call, &mut self.entries);
+        row.history = appended.map_err(|error| error.to_string())?;
+        Ok(())
     }
 
     /// Changes the timers and the revision of a row. `origin` is the [`Delivery::revision_origin`], and `token` gives the

@@ -124,9 +124,9 @@ impl EntryView {
 
     /// Ends the running call. Its writes count only if they are then [recorded](Self::record).
     pub fn take_writes(&mut self) -> EntryWrites {
-        if !self.own.is_empty() {
-            self.unrecorded_gaps = mem::take(&mut self.gaps);
-        }
+        // A call without writes of its own is still recorded if it appends to the history.
+        self.unrecorded_gaps =
+            if self.own.is_empty() { Vec::new() } else { mem::take(&mut self.gaps) };
         mem::take(&mut self.own)
     }
 

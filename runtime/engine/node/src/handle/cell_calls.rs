@@ -34,6 +34,7 @@ use crate::handle::NodeHandle;
 use crate::handle::cell_pages::{CellPage, SortedPage};
 use crate::handle::cell_rpcs::{
     AwaitRun, AwaitSettled, Barrier, FlushForCell, ForwardedCancel, ListKeys, RetiredCells,
+    WatchAtOwner,
 };
 use crate::handle::parts::ServerParts;
 
@@ -405,6 +406,8 @@ impl NodeHandle {
             reply.encode(&parts.wait_for_cell(group, event).await)
         } else if let Some((AwaitRun(query), reply)) = request.parse() {
             reply.encode(&Box::pin(parts.watch_run_for_cell(query)).await)
+        } else if let Some((watch, reply)) = request.parse::<WatchAtOwner>() {
+            reply.encode(&Box::pin(parts.watch_for_cell(watch)).await)
         } else if let Some((cancel, reply)) = request.parse::<ForwardedCancel>() {
             reply.encode(&self.cancel_for_cell(cancel).await)
         } else if let Some((cancel, reply)) = request.parse::<CancelScheduled>() {

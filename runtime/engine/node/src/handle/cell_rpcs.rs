@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_actors::cluster::{
     CancelError, CancelRequest, Cancelled, KeyState, KeysQuery, ReadStateError, RunLookupError,
-    RunQuery, WaitEnd,
+    RunQuery, WaitEnd, WatchQuery,
 };
 use tidings_actors::messages::rpc::rpc;
 use tidings_api::RunResultInfo;
@@ -15,6 +15,7 @@ use tidings_state_machine::StateMachine;
 use tidings_types::cell::{Channel, Serial};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::ownership::{CellFilter, Role};
+use tidings_types::watch::Update;
 
 use crate::handle::cell_pages::CellPage;
 use crate::storage::reader::StoredEvent;
@@ -41,6 +42,15 @@ pub(crate) struct FoundRun {
     #[serde(default)]
     pub(crate) caller: Option<String>,
 }
+
+/// Reads a watcher's next updates.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct WatchAtOwner {
+    pub(crate) query: WatchQuery,
+    /// Whether the receiver may wait briefly if there are none.
+    pub(crate) is_held: bool,
+}
+rpc!(WatchAtOwner, "watch_at_owner", Result<Vec<Update>, ReadStateError>, Binary);
 
 /// Reads the receiver's part of a page of keys.
 #[derive(Serialize, Deserialize)]

@@ -133,7 +133,7 @@ impl ServerParts {
     }
 
     /// The partition of the key of a query, if another cell has its state.
-    async fn foreign_partition(
+    pub(super) async fn foreign_partition(
         &self,
         query: &Arc<StoreQuery>,
     ) -> Result<Option<u16>, ReadStateError> {
@@ -143,7 +143,9 @@ impl ServerParts {
         let query = Arc::clone(query);
         let find = move |state: &StateMachine| {
             let key = match &*query {
-                StoreQuery::Key(query) => query.key.as_bytes(),
+                StoreQuery::Key(query) | StoreQuery::PastState(query, _) => query.key.as_bytes(),
+                StoreQuery::Changes(query) => query.key.as_bytes(),
+                StoreQuery::Updates(query) => query.key.as_bytes(),
                 StoreQuery::Entries(EntryQuery { key, expected: None, .. }) => key,
                 // A handler reads the key that was delivered to it, which can come from a topic of this cell alone.
                 StoreQuery::Entries(_) | StoreQuery::Keys(_) | StoreQuery::Answers(..) => {

@@ -23,6 +23,7 @@ use crate::machine::shortages::Shortages;
 use crate::machine::suspensions::Suspensions;
 use crate::metrics::NodeMetrics;
 use crate::observer::Observer;
+use crate::old_readers::OldReaders;
 use crate::peers::{FlushOutboxes, Peers};
 use crate::replica::ReplicaClient;
 use crate::runs::backlog::BacklogCaches;
@@ -30,6 +31,7 @@ use crate::schemas::SchemaTable;
 use crate::storage::Storage;
 use crate::storage::reader::EventReader;
 use crate::test_mode::TestMode;
+use crate::watched_keys::WatchedKeys;
 
 /// The parts to which a node's handle gives access. Code that needs only a few of them keeps those, and no handle.
 pub(crate) struct ServerParts {
@@ -46,6 +48,8 @@ pub(crate) struct ServerParts {
     pub(crate) group_topics: Arc<GroupTopics>,
     pub(crate) quotas: Quotas,
     pub(crate) refused_services: RefusedServices,
+    pub(crate) old_readers: OldReaders,
+    pub(crate) watched_keys: WatchedKeys,
     pub(crate) turns: Turns,
     /// The turns of the cancellations that read a large backlog.
     pub(crate) large_searches: Semaphore,

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tidings_actors::cluster::{
     BoxFuture, CancelError, CancelRequest, CancelScheduled, Cancelled, Cluster, GroupPosition,
-    NewSchema, ReadStateError, RunLookupError, RunQuery, StoreQuery, StoreReading, Wait, WaitEnd,
+    NewSchema, OldReader, ReadStateError, RunLookupError, RunQuery, StoreQuery, StoreReading, Wait,
+    WaitEnd, WatchQuery,
 };
 use tidings_actors::error::{CallError, CommandError};
 use tidings_api::RunResultInfo;
@@ -17,6 +18,8 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::limits::CALL_TIMEOUT;
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::TopicOffset;
+use tidings_types::watch::Update;
 use tracing::warn;
 
 use crate::handle::parts::ServerParts;
@@ -100,6 +103,27 @@ impl Cluster for ServerParts {
             self.replica.catch_up().await.map_err(|_| ReadStateError::no_leader())?;
             self.read_at_owner(query).await
         })
+    }
+
+    fn watch(
+        &self,
+        query: WatchQuery,
+        wait: Duration,
+    ) -> BoxFuture<'_, Result<Vec<Update>, ReadStateError>> {
+        Box::pin(async move {
+            self.replica.catch_up().await.map_err(|_| ReadStateError::no_leader())?;
+            self.next_updates(query, wait).await
+        })
+    }
+
+    fn stored_ms(&self, event: TopicOffset) -> BoxFuture<'_, Result<u64, ReadStateError>> {
+        Box::pin(self.find_stored_ms(event))
+    }
+
+    fn note_old_reader(&self, reader: OldReader) {
+        if self.catalog.groups.id_of(&reader.group).is_some() {
+            self.old_readers.note(reader);
+        }
     }
 
     fn run_result(&self, query: RunQuery) -> BoxFuture<'_, Result<RunResultInfo, RunLookupError>> {

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use tidings_actors::cluster::OldReader;
 use tidings_actors::error::CallError;
 use tidings_actors::process::Profile;
 use tidings_actors::status::summary::ServiceSummary;
@@ -83,6 +84,8 @@ pub struct NodeReport {
     pub exceeded_quotas: Vec<(CredentialName, QuotaExceeded)>,
     /// The services whose credentials it has refused within the last seconds.
     pub refused_services: Vec<RefusedService>,
+    /// The clients that have reported within the last minute that a state is too new for them.
+    pub old_readers: Vec<OldReader>,
     /// Why the last spans have not reached the OpenTelemetry collector.
     pub span_export_error: Option<String>,
 
@@ -148,6 +151,7 @@ impl Reports {
             log: node.parts.storage.report(),
             exceeded_quotas: node.parts.quotas.refusals(|name| credentials.get(name).is_some()),
             refused_services: node.parts.refused_services.recent(),
+            old_readers: node.parts.old_readers.recent(),
             span_export_error: spans::export_error(),
             services: node.selected_summaries(|services| scope.groups_in(services)),
             unbuilt_read_model: node

@@ -13,6 +13,7 @@ use tidings_types::event::kind_without_version;
 use tidings_types::filter::{ANY_TYPE, EventFilter, EventFilters};
 use tidings_types::layout::command::{Command, DeadReason, DeclaredTypes, GroupStart};
 use tidings_types::layout::emitted_dead_letter::is_emitted_dead_letter;
+use tidings_types::layout::keyed_copy::is_keyed_type;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE, is_timer_type};
 use tidings_types::workflow::{DeclaredWorkflow, WorkflowSpec};
@@ -71,9 +72,9 @@ impl Plan {
         self.handlers.iter().any(|handler| handler.types.contains(kind))
     }
 
-    /// Whether the leader appends the events of this type to the timer topic of their group. Their handler has no topic.
+    /// Whether the events of this type come from the timer topic of their group. Their handler has no topic.
     pub fn is_fired(kind: &str) -> bool {
-        is_timer_type(kind) || is_answers_type(kind)
+        is_timer_type(kind) || is_answers_type(kind) || is_keyed_type(kind)
     }
 
     /// The topics that it names without a pattern.

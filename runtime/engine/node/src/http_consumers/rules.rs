@@ -15,6 +15,7 @@ use tidings_types::derived_id::timer_token;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::emitted_dead_letter::is_emitted_dead_letter;
+use tidings_types::layout::keyed_copy::{is_keyed_type, keyed_type};
 use tidings_types::layout::records::emitted_bytes;
 use tidings_types::layout::row::Row;
 use tidings_types::limits::{STATE_BYTES_MAX, TRANSACTION_BYTES_MAX};
@@ -50,9 +51,10 @@ impl Rules<'_> {
                 None => Ok(topic),
             };
         }
-        // No handler can cancel answers, so they need no row and can follow other events of their key.
+        // No handler can cancel answers or keyed copies, so they need no row and can follow other events of their key.
         if self.consumer.group.is_timer_topic(&topic)
             && !is_answers_type(event.kind())
+            && !is_keyed_type(event.kind())
             && !is_emitted_dead_letter(topic.as_str(), event.kind())
         {
             // An earlier handler may cancel the timer, so it waits for the next batch.
@@ -84,7 +86,8 @@ impl Rules<'_> {
 
     fn check_state(self, delivery: &Delivery, row: Option<&Row>) -> Result<(), DeliveryResult> {
         let Some(known) = self.consumer.plan.state_version else { return Ok(()) };
-        if delivery.event.key().is_empty() {
+        let event = &delivery.event;
+        if event.key().is_empty() && !self.consumer.plan.handles(&keyed_type(event.kind())) {
             let error = "the event has no key, but a stateful service needs one".to_owned();
             return Err(self.policy_of(delivery).fatal(delivery, error));
         }
@@ -146,7 +149,7 @@ impl Rules<'_> {
 
     /// The ending of a success. The error says why its effects cannot be stored.
     fn succeed(self, delivery: &Delivery, ack: Ack) -> Result<Ending, String> {
-        let Ack { emitted, state, edits, skip_reason } = ack;
+        let Ack { emitted, state, mut edits, skip_reason } = ack;
         let n_emitted_bytes = emitted_bytes(&emitted);
         let result = if emitted.is_empty() {
             skip_reason.map_or(DeliveryResult::Done, |reason| DeliveryResult::Skipped { reason })
@@ -173,6 +176,7 @@ impl Rules<'_> {
                 row.state.len()
             ));
         }
+        edits.append_changes(&mut row, &seen.state, delivery)?;
         let entries = edits.apply(&mut row, delivery.revision_origin(), || {
             let topic = self.parts.publisher.topic_name(delivery.topic);
             let topic = topic.as_ref().map_or("", TopicName::shown);

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidings_actors::catalog::topics::VisibleTopic;
 use tidings_actors::cluster::{
-    CancelRequest, CancelScheduled, Cancelled, Goal, NewSchema, ReadStateError, RunQuery,
-    StoreQuery, Wait, WaitEnd,
+    CancelRequest, CancelScheduled, Cancelled, Goal, NewSchema, OldReader, ReadStateError,
+    RunQuery, StoreQuery, Wait, WaitEnd, WatchQuery,
 };
 use tidings_actors::instance::rpcs::{
     ClusterView, DescribeCluster, InstanceReport, Position, ReportReply, ServedElsewhere,
+    StoredTime,
 };
 use tidings_actors::messages::rpc::RpcRequest;
 use tidings_api::SupervisorState;
@@ -22,6 +23,7 @@ use tidings_types::credential::Permissions;
 use tidings_types::disk_quota::Holder;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::name::{CredentialName, GroupName, TopicName};
+use tidings_types::offset::TopicOffset;
 use tidings_types::schema::SchemaOwner;
 
 use crate::bridges::Bridges;
@@ -42,6 +44,12 @@ pub(crate) enum Answer {
     Run(RunQuery),
     /// It is the field that this schema renames.
     RenamedField(NewSchema),
+    /// It says whether this watcher has updates to read.
+    Watch(WatchQuery),
+    /// It is the time at which this event was stored.
+    StoredTime(TopicOffset),
+    /// It is empty, once the node has noted this reader.
+    OldReader(OldReader),
 }
 
 /// The facts beside the replicated state from which the leader answers.
@@ -104,6 +112,24 @@ pub(crate) fn answer(
             return Some(Answer::RenamedField(new));
         }
         reply.encode(&Ok(None))
+    } else if let Some((query, reply)) = request.parse::<WatchQuery>() {
+        if permissions.may_join(&query.group) {
+            return Some(Answer::Watch(query));
+        }
+        // The read then says what is wrong.
+        reply.encode(&true)
+    } else if let Some((StoredTime(event), reply)) = request.parse() {
+        let name = state.topic_name(event.topic);
+        if name.is_some_and(|name| permissions.may_use(name) || may_run_owner(permissions, name)) {
+            return Some(Answer::StoredTime(event));
+        }
+        reply.encode(&Err(ReadStateError::EventGone))
+    } else if let Some((reader, reply)) = request.parse::<OldReader>() {
+        if permissions.may_join(&reader.group) {
+            let name = credential.as_ref().map(ToString::to_string);
+            return Some(Answer::OldReader(OldReader { name, ..reader }));
+        }
+        reply.encode(&())
     } else if let Some((Position(group), reply)) = request.parse() {
         let mut position = None;
         if permissions.may_join(&group) {
@@ -129,6 +155,11 @@ pub(crate) fn authorize_read(
         return Err(ReadStateError::Forbidden);
     }
     Lookup::resolve(Arc::new(query), state)
+}
+
+/// Whether this is the timer topic or the tick topic of a group that the permissions name.
+fn may_run_owner(permissions: &Permissions, topic: &TopicName) -> bool {
+    topic.owning_group().is_some_and(|group| permissions.may_join(&group))
 }
 
 fn take_report(sources: &Sources<'_>, instance: NodeId, mut report: InstanceReport) -> ReportReply {

@@ -7,9 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidings_actors::actors::pubsub::clocks::Clocks;
 use tidings_actors::cluster::{
-    BoxFuture, CancelRequest, CancelScheduled, Goal, NewSchema, RunQuery, StoreQuery, Wait, WaitEnd,
+    BoxFuture, CancelRequest, CancelScheduled, Goal, NewSchema, OldReader, RunQuery, StoreQuery,
+    Wait, WaitEnd, WatchQuery,
 };
-use tidings_actors::instance::rpcs::RPC_BYTES_MAX;
+use tidings_actors::instance::rpcs::{RPC_BYTES_MAX, StoredTime};
 use tidings_actors::messages::peer_message::{PeerMessage, PeerRequest, RelayedEvent, RelayedLink};
 use tidings_actors::messages::rpc::{Rpc, RpcRequest};
 use tidings_actors::messages::to_pubsub::CommandPort;
@@ -23,7 +24,7 @@ use tidings_replica::{Replica, Stall};
 use tidings_state_machine::StateMachine;
 use tidings_types::codec::decode_shared;
 use tidings_types::id::{NodeId, ProcessId};
-use tidings_types::limits::{INSTANCE_READS_MAX, INSTANCE_WAITS_MAX};
+use tidings_types::limits::{INSTANCE_READS_MAX, INSTANCE_WAITS_MAX, WAITING_WATCHERS_MAX};
 use tidings_types::name::CredentialName;
 use tidings_types::quota::Quota;
 use tidings_types::seam::millis;
@@ -245,6 +246,7 @@ impl Gate {
             bridges: &self.bridges,
             erased_at_ms: self.process.condition().erased_at_ms(),
         };
+        let credential = || leader.state().instance(from)?.credential.clone();
         match answer(&sources, leader, from, request) {
             Some(Answer::Ready(answer)) => self.transport.reply(from, id, answer),
             Some(Answer::Later(wait)) => {
@@ -280,6 +282,29 @@ impl Gate {
                     NewSchema::encode_reply(&cluster.find_renamed_field(new).await)
                 });
             }
+            Some(Answer::Watch(query)) => {
+                let cluster = Arc::clone(self.process.cluster());
+                self.answer_within(
+                    from,
+                    id,
+                    credential(),
+                    (Quota::Watchers, WAITING_WATCHERS_MAX),
+                    async move {
+                        let updates = cluster.watch(query, WAIT_HELD_MAX).await;
+                        WatchQuery::encode_reply(&!updates.is_ok_and(|updates| updates.is_empty()))
+                    },
+                );
+            }
+            Some(Answer::StoredTime(event)) => {
+                let cluster = Arc::clone(self.process.cluster());
+                self.answer_with(from, id, credential(), async move {
+                    StoredTime::encode_reply(&cluster.stored_ms(event).await)
+                });
+            }
+            Some(Answer::OldReader(reader)) => {
+                self.process.cluster().note_old_reader(reader);
+                self.transport.reply(from, id, OldReader::encode_reply(&()));
+            }
             // A newer instance may know more RPCs. Its link stays open, because its deliveries use it too.
             None => self.transport.decline(from, id),
         }
@@ -294,10 +319,22 @@ impl Gate {
         by: Option<CredentialName>,
         result: impl Future<Output = Bytes> + Send + 'static,
     ) {
+        self.answer_within(to, id, by, (Quota::WaitingCalls, INSTANCE_WAITS_MAX), result);
+    }
+
+    /// As [`Self::answer_with`], for a call that counts towards this quota and its capacity.
+    fn answer_within(
+        &self,
+        to: NodeId,
+        id: u64,
+        by: Option<CredentialName>,
+        (quota, capacity): (Quota, usize),
+        result: impl Future<Output = Bytes> + Send + 'static,
+    ) {
         let Some((credential, link)) = by.as_ref().zip(self.instances.links.get(to)) else {
             return;
         };
-        let mut held = self.quotas.reservation(credential, Quota::WaitingCalls, INSTANCE_WAITS_MAX);
+        let mut held = self.quotas.reservation(credential, quota, capacity);
         if held.grow(1).is_err() {
             return self.transport.decline(to, id);
         }

@@ -42,6 +42,7 @@ use crate::instances::thread_share::ThreadShare;
 use crate::machine::pool_sizes::{PoolSizes, n_cores};
 use crate::metrics::NodeMetrics;
 use crate::observer::Observer;
+use crate::old_readers::OldReaders;
 use crate::peers::{Peers, ToPeers};
 use crate::pubsub::transport::NodeTransport;
 use crate::pubsub::{NodeRole, ToNode};
@@ -52,6 +53,7 @@ use crate::storage::Storage;
 use crate::storage::log_writer::LogWriter;
 use crate::storage::scrub::recheck_corruption;
 use crate::test_mode::TestMode;
+use crate::watched_keys::WatchedKeys;
 
 /// How long another node may take to say that it is shutting down.
 const PEERS_NOTICE_DELAY: Duration = Duration::from_millis(100);
@@ -187,6 +189,8 @@ fn server_parts(
         group_topics: Arc::default(),
         quotas: Quotas::default(),
         refused_services: RefusedServices::default(),
+        old_readers: OldReaders::default(),
+        watched_keys: WatchedKeys::default(),
         turns: Turns::new(),
         large_searches: Semaphore::new(LARGE_SEARCHES_MAX),
         backlog_caches: BacklogCaches::default(),

@@ -29,6 +29,8 @@ impl NodeRole {
                 self.node.parts.credentials.update(state);
                 self.waiters.apply_effects(effects, state);
                 self.node.parts.cell.apply_effects(effects, state);
+                self.node.catalog().set_version(state.version());
+                self.node.parts.watched_keys.apply_effects(effects);
                 self.handle_effects(effects);
             }
 
@@ -62,6 +64,7 @@ impl NodeRole {
     /// node has missed are pending in its state.
     fn note_snapshot(&self, state: &StateMachine) {
         self.read_names();
+        self.node.parts.watched_keys.wake_all();
         if !state.erasures().pending().is_empty() {
             let is_erased =
                 |hash| state.erasures().pending().iter().any(|it| it.scope.has_key_hash(hash));
@@ -77,6 +80,7 @@ impl NodeRole {
             .catalog()
             .topics
             .replace(state.topics().all().map(|topic| (topic.name, topic.id)));
+        self.node.catalog().set_version(state.version());
         self.node.parts.invalidate_caches();
         self.node.parts.credentials.update(state);
         for group in state.groups().all() {

@@ -18,6 +18,7 @@ use tidings_types::offset::LogIndex;
 use tidings_types::store::{KeyRange, Table, successor};
 
 use crate::storage::Storage;
+use crate::storage::history::StoredHistory;
 
 /// The names that are looked up at once. Their entries are in memory before the size of the page is known.
 const NAMES_AT_ONCE: usize = 32;
@@ -67,8 +68,8 @@ impl Lookup {
 
     /// Reads at most one page on the caller's thread. `None` if that needs the disk, or fails.
     pub(crate) fn read_in_memory(&self, store: &Store) -> Option<Found> {
-        // A listing may scan many pages.
-        if matches!(*self.query, StoreQuery::Keys(_)) {
+        // These may scan many pages.
+        if matches!(*self.query, StoreQuery::Keys(_) | StoreQuery::PastState(..)) {
             return None;
         }
         let store = store.memory_only();
@@ -90,6 +91,15 @@ impl Lookup {
                     read_answers(store, group, query).map_err(ReadStateError::unavailable)?;
                 page.map(StoreReading::Answers).ok_or(ReadStateError::AskGone)
             }
+            StoreQuery::Changes(query) => StoredHistory::new(store, group, &query.key)?
+                .changes(query)
+                .map(StoreReading::Changes),
+            StoreQuery::PastState(query, number) => StoredHistory::new(store, group, &query.key)?
+                .state_at(*number)
+                .map(StoreReading::PastState),
+            StoreQuery::Updates(query) => StoredHistory::new(store, group, &query.key)?
+                .updates(query)
+                .map(StoreReading::Updates),
         }
     }
 }

@@ -9,6 +9,7 @@ use tidings_state_machine::{GroupView, StateMachine};
 use tidings_types::credential::TopicPattern;
 use tidings_types::erasure::{ERASURE_KEYS_MAX, ErasureScope, KeyDigest};
 use tidings_types::id::TopicId;
+use tidings_types::layout::keyed_copy::is_keyed_type;
 use tidings_types::limits::KEY_BYTES_MAX;
 use tidings_types::name::service_of;
 
@@ -55,6 +56,14 @@ pub(super) fn scope_of(
         return Ok(ErasureScope { keys, topics: None });
     }
     let mut topics = topics_of(request, state, unknown)?;
+    let keeps_copies = |group: &GroupView| {
+        group.filters.iter().any(|filter| is_keyed_type(filter.kind()))
+            && read_topics(group, state).any(|topic| topics.contains(&topic))
+            && timer_topic(group, state).is_some_and(|topic| !topics.contains(&topic))
+    };
+    if let Some(group) = state.groups().all().find(keeps_copies) {
+        return Err(EraseError::KeyedCopies { service: group.name.to_string() });
+    }
     // A dead letter reaches the broker as an event in another topic.
     let dead_letter_topic =
         |&topic: &TopicId| state.topic_id(&state.topic_name(topic)?.dead_letter_topic()?);

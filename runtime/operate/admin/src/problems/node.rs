@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::SignedDuration;
+use tidings_actors::cluster::OldReader;
 use tidings_actors::time::clock_agreement::{ClockStatus, JUMP_WAIT, TOLERANCE_MS};
 use tidings_api::{ProblemInfo, ProblemKind, Severity, time_text};
 use tidings_config::quantity::show_rounded_size;
@@ -93,6 +94,7 @@ pub(crate) fn node_problems(
     problems.extend(schema_problems(schemas));
     problems.extend(node.exceeded_quotas.iter().map(|(name, quota)| quota_exceeded(name, quota)));
     problems.extend(node.refused_services.iter().map(refused_service));
+    problems.extend(node.old_readers.iter().map(old_reader));
     problems.extend(spans_not_exported(name, node));
     problems.extend(node.certificates.iter().flat_map(|it| certificates(name, it, now_ms)));
     problems.extend(findings.awaited.as_deref().map(|awaited| tail_cut(name, awaited)));
@@ -212,6 +214,24 @@ fn wipe_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
         command: "tidings node ls".to_owned(),
         ..problem(Severity::Error, ProblemKind::WipeFailed, format!("{name} cannot wipe erased data from its files"))
     })
+}
+
+/// The problem of a client that reads a service's state with an older type.
+fn old_reader(OldReader { group, version, supported, name }: &OldReader) -> ProblemInfo {
+    let name = name.as_deref().unwrap_or("A client");
+    ProblemInfo {
+        detail: format!(
+            "It has read a state of version {version}, and supports versions up to {supported}. Deploy it with the new \
+             state type. Next time, deploy readers before the service."
+        ),
+        service: Some(group.to_string()),
+        command: format!("tidings state ls {group}"),
+        ..problem(
+            Severity::Warning,
+            ProblemKind::UnreadableState,
+            format!("{name} is too old to read the state of {group}"),
+        )
+    }
 }
 
 fn spans_not_exported(name: &str, node: &NodeReport) -> Option<ProblemInfo> {

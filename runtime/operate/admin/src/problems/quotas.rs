@@ -21,7 +21,8 @@ pub(crate) fn quota_exceeded(name: &CredentialName, exceeded: &QuotaExceeded) ->
         | Quota::RequestBytes
         | Quota::StateReads
         | Quota::WaitingRequests
-        | Quota::WaitingCalls => ("Its program must send fewer concurrent requests.", "credential"),
+        | Quota::WaitingCalls
+        | Quota::Watchers => ("Its program must send fewer concurrent requests.", "credential"),
         Quota::CheckSeconds => {
             ("Its program must send less data at a time, or use simpler schemas.", "schema")
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::StatusCode;
 use tidings_api::error_codes;
 use tidings_api::routes::{
     ContinueWithout, DrainNode, ListIncidents, ListInstances, ListNodes, RemoveNodes, ShowHistory,
@@ -16,6 +16,7 @@ use tidings_types::id::NodeId;
 
 use crate::api::{Api, ApiResult, Call, json, ok, ok_for, untyped};
 use crate::limits::LIVE_VIEWERS_MAX;
+use crate::live::EVENT_STREAM_HEADERS;
 use crate::problem::Problem;
 
 pub(crate) async fn live(api: Api, call: Call<Watch>) -> ApiResult {
@@ -26,13 +27,7 @@ pub(crate) async fn live(api: Api, call: Call<Watch>) -> ApiResult {
         );
         return Err(Problem::new(error_codes::TOO_MANY_REQUESTS, detail));
     };
-    let headers = [
-        (header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream")),
-        (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),
-        // Otherwise nginx holds ticks back until its buffer is full.
-        (header::HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no")),
-    ];
-    untyped((headers, body))
+    untyped((EVENT_STREAM_HEADERS, body))
 }
 
 pub(crate) async fn nodes(api: Api, call: Call<ListNodes>) -> ApiResult<Vec<NodeInfo>> {

@@ -23,6 +23,8 @@ use tidings_node::http_consumers::{
     Receipt, RunningHandler, Token,
 };
 use tidings_types::layout::entries::MapEntry;
+use tidings_types::layout::history::NewChanges;
+use tidings_types::layout::keyed_copy::keyed_type;
 use tidings_types::limits::KEY_TIMERS_MAX;
 use tidings_types::stack_trace::StackTrace;
 use tidings_types::step::Step;
@@ -241,6 +243,11 @@ async fn check_outcome(
 ) -> Result<Effects, Problem> {
     let call = host.call;
     check_fields(body, call.consumer, call.cause)?;
+    if (body.history.is_some() || body.copy_to_key.is_some())
+        && let Err(reason) = call.node.catalog().check_upgraded("a history or key_by")
+    {
+        return Ok(Effects::Replaced(Box::new(Outcome::Unavailable(reason))));
+    }
     // Boxed, so that the future of a plain ack stays small.
     if call.cause.is_routed && body.outcome == OutcomeKind::Ack {
         return Box::pin(host.finish(body, last_step)).await;
@@ -341,6 +348,18 @@ fn check_fields(
             body.outcome == OutcomeKind::Diverged && !event.is_routed,
             "only an activation can diverge",
         ),
+        (
+            (body.history.is_some() || body.copy_to_key.is_some()) && event.is_routed,
+            "an activation cannot have history or copy_to_key",
+        ),
+        (
+            body.copy_to_key.is_some() && !plan.handles(&keyed_type(event.delivery.event.kind())),
+            "copy_to_key needs a handler for the type tidings.keyed.TYPE",
+        ),
+        (
+            body.changes_state() && event.delivery.event.key().is_empty(),
+            "an event without a key cannot change state, timers or maps",
+        ),
         (body.turn.is_some() && !event.is_routed, "only an activation can have a turn"),
         (
             // Nothing else would wake the run.
@@ -420,6 +439,12 @@ fn ack(body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Ack {
         for name in change.set_null {
             edits.entries.set(&map, name, Some(MapEntry { version, json: "null".into() }));
         }
+    }
+    if let Some(history) = body.history {
+        let version = history.version.unwrap_or(1);
+        let values =
+            history.changes.into_iter().map(|json| MapEntry { version, json: into_bytes(json) });
+        edits.changes = NewChanges { values: values.collect(), keep: history.keep };
     }
     let state = if body.state_is_null { Some("null".into()) } else { body.state.map(into_bytes) };
     Ack { emitted, state, edits, skip_reason: None }

@@ -1,23 +1,25 @@
 //! `/v1/services/{service}/state`: read, list, set and remove the state of keys, or reset all of it.
 //!
-//! A reader can also wait until a group has settled its event.
+//! A reader can also wait until a group has settled its event, and a handler can ask when its event was stored.
 //!
 //! A key is a query parameter, because clients and proxies take `.` and `..` out of a path, even if they are escaped.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use tidings_actors::cluster::OldReader;
 use tidings_admin::{AwaitedEvent, StateQuery};
 use tidings_api::error_codes;
 use tidings_api::routes::{
-    ListStates, ListTimers, RemoveState, ResetState, SetState, ShowState, WaitUntilSettled,
+    ListStates, ListTimers, RemoveState, ReportOldReader, ResetState, SetState, ShowState,
+    ShowStoredTime, WaitUntilSettled,
 };
 use tidings_api::{
-    EmptyResult, KeyPageQuery, KeyStateInfo, KeyStatePage, NewState, ReadStateQuery, ResetInfo,
-    ResetRequest, StateEditInfo, TimerPage,
+    EmptyResult, KeyPageQuery, KeyStateInfo, KeyStatePage, NewState, OldReaderRequest,
+    ReadStateQuery, ResetInfo, ResetRequest, StateEditInfo, StoredTimeInfo, TimerPage,
 };
 use tidings_types::name::TopicName;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::quota::Quota;
 
 use crate::api::{Api, ApiResult, Call, ok, ok_cleared};
@@ -52,6 +54,25 @@ pub(crate) async fn wait(api: Api, call: Call<WaitUntilSettled>) -> ApiResult<Em
     let mut quota = caller.credential().map(reserve);
     quota.iter_mut().try_for_each(|quota| quota.grow(1))?;
     api.admin().keyed_states().wait_for_event(&name, awaited).await?;
+    ok(&EmptyResult {})
+}
+
+pub(crate) async fn stored_time(api: Api, call: Call<ShowStoredTime>) -> ApiResult<StoredTimeInfo> {
+    let name = group(call.path.service)?;
+    let AwaitedEvent { topic, offset } = event("event", &call.query.event)?;
+    let missing = Problem::new(error_codes::NOT_FOUND, format!("{name} does not read {topic}"));
+    let found =
+        api.handle().read_state(move |state| state.subscriptions().find(&name, &topic)).await?;
+    let (_, topic) = found.ok_or(missing)?;
+    let stored_ms = api.handle().cluster().stored_ms(TopicOffset { topic, offset }).await?;
+    ok(&StoredTimeInfo { stored_ms })
+}
+
+pub(crate) async fn old_reader(api: Api, call: Call<ReportOldReader>) -> ApiResult<EmptyResult> {
+    let group = group(call.path.service)?;
+    let name = call.request.caller().name(call.request.http.headers()).map(str::to_owned);
+    let OldReaderRequest { version, supported } = api.read_json(call.request).await?;
+    api.handle().cluster().note_old_reader(OldReader { group, version, supported, name });
     ok(&EmptyResult {})
 }
 

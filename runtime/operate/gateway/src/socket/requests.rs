@@ -53,6 +53,7 @@ impl RequestKind {
             Some(
                 Route::OpenSocket
                 | Route::Watch
+                | Route::WatchKey
                 | Route::ExportState
                 | Route::ExportEvents
                 | Route::ExportRows
@@ -66,7 +67,9 @@ impl RequestKind {
                 let detail = r#"to lease events on a socket, send a frame with "op":"subscribe""#;
                 Err(Problem::new(error_codes::NOT_FOR_SOCKET, detail))
             }
-            Some(Route::WaitForReply | Route::WaitUntilSettled) => Ok(Self::Wait),
+            Some(Route::WaitForReply | Route::WaitUntilSettled | Route::WaitForUpdates) => {
+                Ok(Self::Wait)
+            }
             Some(route) if !route.is_read() => Ok(Self::Change),
             _ => Ok(Self::Read),
         }

@@ -33,6 +33,7 @@ fn every_route_that_changes_the_cluster_is_recorded_without_data() {
         Route::RecordStep,
         Route::ReadActivation,
         Route::StopClient,
+        Route::ReportOldReader,
         Route::AdvanceTime,
     ];
     let changes = Route::ALL.iter().filter(|it| !it.is_read() && !unrecorded.contains(it));

@@ -11,6 +11,7 @@ mod common;
 mod entries;
 mod expiry;
 mod frames;
+mod history;
 mod ids;
 mod leases;
 mod mixed_workload;

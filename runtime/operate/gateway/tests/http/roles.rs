@@ -76,7 +76,12 @@ impl Person {
             WaitForReply => ("?reply_from=mail&id=e1", ""),
             WaitUntilSettled => ("?event=users@99", ""),
             WaitForRun => ("?key=k0&id=e0", ""),
-            ShowChain | ShowState | ShowRun => ("?key=k0", ""),
+            ShowStoredTime => ("?event=users@0", ""),
+            // A stream would never end.
+            WatchKey => ("?key=k0&after=wrong", ""),
+            ShowChain | ShowState | ShowRun | ReadChanges | ShowPastState | WaitForUpdates => {
+                ("?key=k0", "")
+            }
             _ if route.method() == "GET" => ("", ""),
             _ => ("?wrong=1", "{}"),
         };
@@ -91,7 +96,7 @@ pub(crate) fn request_of(route: Route) -> String {
         "{service}" if route == ShowSupervisors => "readers",
         "{service}" => "mail",
         "{topic}" => "users",
-        "{offset}" | "{ask}" => "1",
+        "{offset}" | "{ask}" | "{number}" => "1",
         "{id}" => "e1",
         "{name}" | "{client}" | "{type}" => "program",
         "{node}" => "n9",
@@ -115,8 +120,9 @@ fn allowed(route: Route) -> &'static str {
         Publish | WaitForReply | Lease | Report | OpenSteps | RecordStep | ReadActivation
         | CreateTopic | RegisterSchema | CancelScheduled => "program owner",
         Metrics => "metrics viewer reader owner neighbour",
-        ShowService | WaitUntilSettled => "program viewer reader owner neighbour",
-        ShowState | ListStates | ReadEntries | ReadAnswers | WaitForRun => "program reader owner",
+        ShowService | WaitUntilSettled | ShowStoredTime => "program viewer reader owner neighbour",
+        ShowState | ListStates | ReadEntries | ReadAnswers | WaitForRun | ReadChanges
+        | ShowPastState | WatchKey | WaitForUpdates | ReportOldReader => "program reader owner",
         ReadEvents | ListTimers => "reader owner",
         ShowEventAt
         | ShowEvent
@@ -182,7 +188,7 @@ fn plant_data(node: &Served, admin: &Person) {
     let lease =
         json!({"client": {"id": "a"}, "plan": plan, "wait_ms": 30_000, "lease_ms": 600_000});
     let outcomes = [
-        json!({"outcome": "ack", "state": PRIVATE, "maps": {"m": {"set": {"a": PRIVATE}}}}),
+        json!({"outcome": "ack", "state": PRIVATE, "maps": {"m": {"set": {"a": PRIVATE}}}, "history": {"changes": [PRIVATE]}}),
         json!({"outcome": "dead_letter", "error": PRIVATE}),
         json!({"outcome": "retry", "error": PRIVATE, "delay_ms": 3_600_000}),
     ];
@@ -225,7 +231,8 @@ fn every_route_admits_exactly_its_roles_and_shows_them_only_their_data() {
     let people = people.map(|(name, role, own)| Person::new(node, name, role, own));
     plant_data(node, &people[0]);
     let with_data = "ReadEvents ShowEventAt ShowEvent ShowChain ListScheduled ListServices ShowService ListWork ListRetrying \
-        ShowState ListStates ReadEntries ListDeadLetters ListServiceDeadLetters ShowDeadLetter ListSchedules ShowSchedule Watch";
+        ShowState ListStates ReadEntries ReadChanges ShowPastState WaitForUpdates ListDeadLetters ListServiceDeadLetters \
+        ShowDeadLetter ListSchedules ShowSchedule Watch";
     let mut wrong = Vec::new();
     for (&route, person) in Route::ALL.iter().flat_map(|it| people.iter().map(move |by| (it, by))) {
         let name = person.name;
@@ -239,7 +246,7 @@ fn every_route_admits_exactly_its_roles_and_shows_them_only_their_data() {
             ToDashboard => status == 307,
             OpenSocket => status == 426,
             CreateTopic | RegisterSchema | ReadEntries => status == 200,
-            ExportEvents | ExportRows | ExportEntries => status == 400,
+            ExportEvents | ExportRows | ExportEntries | WatchKey => status == 400,
             _ => status == if route.method() == "GET" { 200 } else { 400 },
         };
         let is_shown_rightly = |data, readers: &str, routes: &str| {

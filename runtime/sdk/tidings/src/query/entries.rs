@@ -13,7 +13,7 @@ use tidings_types::limits::ENTRY_NAME_BYTES_MAX;
 use crate::map::reading::{selection_of, take_page};
 use crate::map::{AsName, Map, MapRange, Name, NameBounds, NamePrefix, UnreadableEntry};
 use crate::publish::Publisher;
-use crate::query::{StateError, decode_state, group_of, read_failed};
+use crate::query::{StateError, group_of, read_failed};
 use crate::service::Service;
 use crate::state::Stateful;
 
@@ -23,8 +23,8 @@ const SNAPSHOT_ATTEMPTS_MAX: usize = 5;
 /// One key of the stateful service `S`, from [`Publisher::key`].
 #[derive(Debug)]
 pub struct KeyReader<S> {
-    publisher: Publisher,
-    key: String,
+    pub(super) publisher: Publisher,
+    pub(super) key: String,
     service: PhantomData<fn() -> S>,
 }
 
@@ -43,7 +43,8 @@ pub struct MapReader<S, K, V> {
 }
 
 impl Publisher {
-    /// Selects a key of a stateful service, so that you can read its [maps](Map).
+    /// Selects a key of a stateful service, so that you can read its [maps](Map) and its [history](KeyReader::history), or
+    /// [watch](KeyReader::watch) it.
     ///
     /// ```no_run
     /// # use tidings::prelude::*;
@@ -64,9 +65,13 @@ impl Publisher {
 impl<S> KeyReader<S> {
     /// One map of this key. It is empty if the key has no such entries.
     pub fn map<K, V>(&self, map: Map<K, V>) -> MapReader<S, K, V> {
-        let key =
-            Self { publisher: self.publisher.clone(), key: self.key.clone(), service: PhantomData };
-        MapReader { key, map }
+        MapReader { key: self.clone(), map }
+    }
+}
+
+impl<S> Clone for KeyReader<S> {
+    fn clone(&self) -> Self {
+        Self { publisher: self.publisher.clone(), key: self.key.clone(), service: PhantomData }
     }
 }
 
@@ -186,7 +191,8 @@ where
         let reader = self.map;
         for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
             if let Some(reading) = reader.snapshot(self.range.clone()).await? {
-                let state = decode_state::<S>(&reader.key.key, reading.state)?;
+                let state =
+                    reader.key.publisher.decode_state::<S>(&reader.key.key, reading.state)?;
                 return Ok((state, reader.decode(&reading.entries)?));
             }
         }

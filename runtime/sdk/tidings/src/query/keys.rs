@@ -7,7 +7,7 @@ use tidings_actors::cluster::{BoxFuture, KeyState, KeysQuery};
 use tidings_types::limits::STORE_PAGE_ITEMS_MAX;
 
 use crate::publish::Publisher;
-use crate::query::{StateError, decode_state, group_of, read_failed};
+use crate::query::{StateError, group_of, read_failed};
 use crate::service::Service;
 use crate::state::Stateful;
 
@@ -78,7 +78,7 @@ impl<S: Service + Stateful> StateList<S> {
             let page = self.publisher.handle.read_keys(query).await.map_err(read_failed::<S>)?;
             has_more = page.has_more && !page.keys.is_empty();
             for KeyState { key, state } in page.keys {
-                let state = decode_state::<S>(&key, state)?;
+                let state = self.publisher.decode_state::<S>(&key, state)?;
                 found.push((key, state));
             }
         }

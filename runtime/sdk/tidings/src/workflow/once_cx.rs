@@ -72,6 +72,11 @@ impl OnceCx {
         if self.unreadable.is_some() || self.cx.entries.open().has_failed_read() {
             return Err(Failure::unavailable("the key's state or entries cannot be read"));
         }
+        if !self.cx.edits.changes.values.is_empty() {
+            return Err(Failure::unstorable(
+                "a workflow cannot append to a history; emit an event whose handler does",
+            ));
+        }
         let state = self.state.get_mut().take();
         if self.cx.edits.deletes() {
             self.row.state = Bytes::new();
@@ -83,7 +88,7 @@ impl OnceCx {
         }
         // Map writes stay in their view until the ack.
         self.cx.edits.entries = EntryWrites::default();
-        self.cx.apply_edits(&mut self.row, self.handles_timers).map(drop)
+        self.cx.apply_edits(&mut self.row, &[], self.handles_timers).map(drop)
     }
 }
 

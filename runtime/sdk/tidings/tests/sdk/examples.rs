@@ -1,5 +1,8 @@
 //! The examples are compiled as modules here, so that `cargo test` need not link each of them.
 
+#[path = "../../examples/auction.rs"]
+#[expect(dead_code, reason = "its `main` would start a real node")]
+mod auction;
 #[path = "../../examples/batch.rs"]
 mod batch;
 #[path = "../../examples/emit.rs"]

@@ -2,6 +2,7 @@
 
 mod ask_backlog;
 mod asks;
+mod auctions;
 mod authoring;
 mod cancellations;
 mod cells;

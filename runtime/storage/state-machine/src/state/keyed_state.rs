@@ -26,6 +26,7 @@ use tidings_types::layout::key_transactions::{
     EMITTED_HEADER_BYTES, KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite,
     SettledEvent,
 };
+use tidings_types::layout::keyed_copy::is_keyed_type;
 use tidings_types::layout::records::Records;
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::offset::{Offset, TopicOffset};
@@ -41,7 +42,7 @@ use crate::state::keyed_state::totals::StateTotals;
 use crate::state::keyed_state::unreceived::UnreceivedSignals;
 use crate::state::subscriptions::{check_emitted, emit_records};
 use crate::state::topics::append::{append_records, check_records};
-use crate::state::{StateMachine, asks, cancellations, passed_over};
+use crate::state::{StateMachine, asks, cancellations, passed_over, retention};
 
 /// Applies a section of key transactions that starts at `at` in its entry's data. A refused transaction has
 /// no effect: the leader sees that its events are still open.
@@ -215,11 +216,21 @@ fn check(
         if records.is_dead_letter() {
             dead_letters::parse_emitted(state, found, records)
                 .filter(|dead_letter| transaction.key == dead_letter.event.key())?;
-        } else {
+        } else if !are_keyed_copies(state, found, records) {
             check_emitted(state, slice::from_ref(records)).ok()?;
         }
     }
     Some((timers.transpose().ok()?.unwrap_or_default(), emitted))
+}
+
+/// Whether a section has only keyed copies for the group's own timer topic, which takes no other emitted events.
+fn are_keyed_copies(state: &StateMachine, group: &Group, records: &Records) -> bool {
+    state.version >= ClusterVersion::SECOND
+        && group.timer_topic(&state.topics) == Some(records.topic)
+        && !records.is_scheduled()
+        && !records.has_requests()
+        && check_records(records).is_ok()
+        && records.events().all(|event| event.is_ok_and(|event| is_keyed_type(event.kind())))
 }
 
 /// The sections that count of those which the handlers of these events have emitted: none if the events are silent.
@@ -254,7 +265,8 @@ fn note_repeated_asks(state: &mut StateMachine, group: GroupId, events: &[Settle
     }
 }
 
-/// Whether the group will get one of these events, and has a handler for it.
+/// Whether the group will get one of these events, and has a handler for it. Keyed copies don't count: like fired
+/// timers, a reset that emits again leaves them out.
 pub(crate) fn handles_any(state: &StateMachine, group: GroupId, records: &Records) -> bool {
     let reader = state
         .groups
@@ -262,7 +274,8 @@ pub(crate) fn handles_any(state: &StateMachine, group: GroupId, records: &Record
         .filter(|it| !records.is_reply() && it.subscriptions.contains_key(&records.topic));
     reader.is_some_and(|it| {
         let topic = state.topic_name(records.topic).map_or("", |name| name.shown());
-        records.events().flatten().any(|event| it.filters.matches(topic, event.kind()))
+        let is_handled = |kind: &str| it.filters.matches(topic, kind) && !is_keyed_type(kind);
+        records.events().flatten().any(|event| is_handled(event.kind()))
     })
 }
 
@@ -386,7 +399,12 @@ pub(crate) fn reset_state(
     found.large_states = LargeStates::default();
     delete_state(group, effects);
     effects.push(Effect::SeekApplied(found.snapshot(group, topics)));
+    let has_copies = found.filters.iter().any(|filter| is_keyed_type(filter.kind()));
     asks::remove_asks_of(state, group, effects);
+    // The replay makes new keyed copies, and a later silent reset would count the old ones too.
+    if emits_again && has_copies && state.version >= ClusterVersion::SECOND {
+        retention::trim_all(state, timer_topic, effects);
+    }
     Ok(CommandReply::Done)
 }
 

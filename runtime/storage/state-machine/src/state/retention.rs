@@ -7,10 +7,11 @@ pub(crate) mod queries;
 #[cfg(test)]
 mod retention_test;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tidings_types::effect::{CommandReply, Effect, Refused};
-use tidings_types::id::GroupId;
+use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::{LogIndex, TopicOffset};
 use tidings_types::retention::Retention;
 
@@ -18,10 +19,29 @@ use crate::state::StateMachine;
 use crate::state::disk::burst_allowance;
 use crate::state::groups::quota::Quota;
 use crate::state::groups::table::Group;
+use crate::state::retention::queries::Expired;
 
 /// Deletes the events that have expired.
 pub(crate) fn trim(state: &mut StateMachine, retention: &Retention, effects: &mut Vec<Effect>) {
     let expired = state.retention().expired(retention, state.ts_ms);
+    delete(state, &expired, effects);
+}
+
+/// Deletes all events of a topic.
+pub(crate) fn trim_all(state: &mut StateMachine, topic: TopicId, effects: &mut Vec<Effect>) {
+    let Some(found) = state.topics.get(topic).filter(|found| found.start < found.end) else {
+        return;
+    };
+    let n_events = found.end.since(found.start);
+    let all = Expired { end: found.end, n_events, n_bytes: found.spans.n_bytes() };
+    delete(state, &BTreeMap::from([(topic, all)]), effects);
+}
+
+fn delete(
+    state: &mut StateMachine,
+    expired: &BTreeMap<TopicId, Expired>,
+    effects: &mut Vec<Effect>,
+) {
     let StateMachine { groups, topics, quota, .. } = state;
     for (&group, found) in groups.iter_mut() {
         for start in found.behind(|topic| Some(expired.get(&topic)?.end)) {
@@ -29,7 +49,7 @@ pub(crate) fn trim(state: &mut StateMachine, retention: &Retention, effects: &mu
         }
     }
     expired.iter().for_each(|(&topic, expired)| topics.move_start(topic, expired.end));
-    for (&topic, expired) in &expired {
+    for (&topic, expired) in expired {
         burst_allowance::repay_burst_allowances(state, topic, expired.n_bytes);
     }
     effects.extend((!expired.is_empty()).then_some(Effect::RetentionChanged));

@@ -6,8 +6,9 @@ use clap::Subcommand;
 use serde_json::value::RawValue;
 use tidings::api::routes::{ListStates, ListTimers, RemoveState, SetState, ShowState};
 use tidings::api::{
-    AskInfo, CommandLine, EventRef, KeyPageQuery, KeyQuery, KeyStateInfo, MapInfo, NewState,
-    ReadStateQuery, StateEditInfo, TimerInfo, printable, shell_option, show_event_command,
+    AskInfo, CommandLine, EventRef, KeyHistoryInfo, KeyPageQuery, KeyQuery, KeyStateInfo, MapInfo,
+    NewState, ReadStateQuery, StateEditInfo, TimerInfo, printable, shell_option,
+    show_event_command,
 };
 use tidings_client::NodeClient;
 use tidings_command::context::Context;
@@ -17,7 +18,7 @@ use tidings_config::text_file;
 use tidings_types::workflow::is_reserved;
 
 use crate::command::event_text::{excerpt, on_one_line};
-use crate::command::{answers, entries};
+use crate::command::{answers, entries, history};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -33,9 +34,13 @@ pub(crate) enum Command {
     Ls(ListArgs),
     /// List the entries in one of a key's maps
     Entries(entries::Args),
+    /// List the changes in a key's history, newest first, or show its state at one of them
+    History(history::HistoryArgs),
+    /// Print a key's state, and then its changes as they happen
+    Watch(history::WatchArgs),
     /// List a finished ask's requests and their answers
     Answers(answers::Args),
-    /// Replace a key's state, keeping its timers and maps
+    /// Replace a key's state, keeping its timers, maps and history
     #[command(disable_version_flag = true)]
     Set {
         #[command(flatten)]
@@ -46,7 +51,7 @@ pub(crate) enum Command {
         #[arg(long, value_name = "N")]
         version: Option<u32>,
     },
-    /// Remove a key's state, timers and maps, keeping its asks
+    /// Remove a key's state, timers, maps and history, keeping its asks
     Rm {
         #[command(flatten)]
         key: Key,
@@ -109,6 +114,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         }
         Command::Ls(args) => list(&client, output, &args).await?,
         Command::Entries(args) => entries::run(&client, output, args).await?,
+        Command::History(args) => history::list(&client, output, args).await?,
+        Command::Watch(args) => history::watch(&client, output, args).await?,
         Command::Answers(args) => answers::run(&client, output, &args).await?,
         Command::Set { key, json, version } => {
             let query = KeyQuery { key: key.key.clone() };
@@ -138,7 +145,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     Ok(())
 }
 
-/// Suggests a key's workflow runs, the entries of its first map, and the chain of its oldest ask.
+/// Suggests a key's workflow runs, its history, the entries of its first map, and the chain of its oldest ask.
 fn suggest(output: &Output, group: &str, info: &KeyStateInfo) {
     let entries = own_maps(info).next().map(|map| {
         let command = CommandLine::new("tidings state entries").operand(group);
@@ -147,7 +154,9 @@ fn suggest(output: &Output, group: &str, info: &KeyStateInfo) {
     let chain = info.asks.first().map(|ask| show_event_command(&ask.caused_by));
     let runs = has_runs(info)
         .then(|| format!("tidings workflow ls {group} {}", shell_option("--key", &info.key)));
-    let commands: Vec<_> = runs.iter().chain(&entries).chain(&chain).map(String::as_str).collect();
+    let changes = info.history.map(|_| history::history_command(group, &info.key));
+    let commands: Vec<_> =
+        runs.iter().chain(&changes).chain(&entries).chain(&chain).map(String::as_str).collect();
     if !commands.is_empty() {
         output.next(&commands);
     }
@@ -230,6 +239,9 @@ fn show(info: &KeyStateInfo) -> String {
     let mut text = printable(&state_text(info));
     if let Some(version) = info.version {
         text.push_str(&format!("\nversion {version}, {}", count_noun(info.bytes, "byte")));
+    }
+    if let Some(KeyHistoryInfo { first, last }) = info.history {
+        text.push_str(&format!("\nits history has changes {} to {}", count(first), count(last)));
     }
     if has_runs(info) {
         text.push_str("\nalso stores workflow runs; `--output json` lists their maps and timers");

@@ -1,4 +1,4 @@
-//! `tidings bench sizes`: whether a change costs more in a large map, and a request more in a large ask.
+//! `tidings bench sizes`: whether an operation costs more in a large map, ask or history than in a small one.
 //!
 //! The small and the large case take turns, and have equally many operations in flight. So they meet the same machine,
 //! and share the costs of a commit in the same way.
@@ -22,6 +22,9 @@ use crate::bench::node::{BenchLocation, BenchNode};
 
 const SMALL_MAP: u64 = 10;
 const SMALL_ASK: u64 = 100;
+const SMALL_HISTORY: u64 = 100;
+/// The changes on the newest page of a history.
+const PAGE_CHANGES: usize = 20;
 /// The number of keys with a small map, and of keys with a large map.
 const MAP_KEYS: u64 = 4;
 const FILL_ENTRIES_MAX: u64 = 1_000;
@@ -40,7 +43,10 @@ pub struct Args {
     /// Requests in the large ask, which is compared with an ask of 100
     #[arg(long, default_value_t = 5_000, value_name = "N", value_parser = value_parser!(u64).range(SMALL_ASK..=10_000))]
     requests: u64,
-    /// Changes or requests in each of the four cases, rounded up
+    /// Changes in the large history, which is compared with a history of 100
+    #[arg(long, default_value_t = 100_000, value_name = "N", value_parser = value_parser!(u64).range(SMALL_HISTORY..=10_000_000))]
+    changes: u64,
+    /// Operations in each case, rounded up
     #[arg(long, default_value_t = 40_000, value_name = "N", value_parser = value_parser!(u64).range(1..=100_000_000))]
     events: u64,
     #[command(flatten)]
@@ -56,6 +62,10 @@ struct SizesResult {
     change: Comparison,
     /// Of one request of an ask, with its reply and the reading of its answer.
     request: Comparison,
+    /// Of appending one change to a history, and trimming its oldest one.
+    append: Comparison,
+    /// Of reading the newest page of a history.
+    page: Comparison,
 }
 
 /// The CPU time of this process for one operation, at two sizes.
@@ -70,22 +80,33 @@ struct Comparison {
 
 pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
     process::run(async {
-        let Args { entries, requests, events, node } = args;
+        let Args { entries, requests, changes, events, node } = args;
         let services = |node: Node| node.service(|| Keeper).service(|| Asker);
         let bench_node = BenchNode::start_with(context, node, None, services).await?;
         let publisher = bench_node.running.publisher();
         let n_per_turn = events.div_ceil(TURNS);
         let change = compare_maps(&publisher, entries, n_per_turn).await;
         let request = compare_asks(&publisher, requests, n_per_turn).await;
+        let histories = compare_histories(&publisher, changes, n_per_turn).await;
         let nodes = bench_node.setup(0, 0).nodes;
         bench_node.stop().await?;
         let optimized = IS_OPTIMIZED;
-        let result =
-            SizesResult { bench: "sizes", optimized, nodes, change: change?, request: request? };
+        let [append, page] = histories?;
+        let result = SizesResult {
+            bench: "sizes",
+            optimized,
+            nodes,
+            change: change?,
+            request: request?,
+            append,
+            page,
+        };
         context.output.one(&result, |result| {
             let change = result.change.text("a change in a map");
             let request = result.request.text("a request in an ask");
-            format!("sizes: CPU time of the node that runs the services\n{change}\n{request}")
+            let append = result.append.text("an append to a history");
+            let page = result.page.text("the newest page of a history");
+            format!("sizes: CPU time of the node that runs the services\n{change}\n{request}\n{append}\n{page}")
         })
     })
 }
@@ -167,6 +188,49 @@ async fn gather(publisher: Publisher, request: Gather, n_rounds: u64) -> Result<
     Ok(n_rounds * n_requests)
 }
 
+/// Compares appends, and reads of the newest page. The key of a history is its length.
+async fn compare_histories(
+    publisher: &Publisher,
+    n_large: u64,
+    n_per_turn: u64,
+) -> Result<[Comparison; 2], CliError> {
+    for length in [SMALL_HISTORY, n_large] {
+        for _ in 0..length.div_ceil(FILL_ENTRIES_MAX) {
+            ask::<Keeper, _>(publisher, Append { length, n_changes: FILL_ENTRIES_MAX }).await?;
+        }
+    }
+    let n_rounds = n_per_turn.div_ceil(SMALL_MAP);
+    let appends = |length| Turn::from_iter([append(publisher.clone(), length, n_rounds)]);
+    let reads = |length| Turn::from_iter([read_pages(publisher.clone(), length, n_rounds)]);
+    Ok([
+        Comparison::measure(SMALL_HISTORY, n_large, appends).await?,
+        Comparison::measure(SMALL_HISTORY, n_large, reads).await?,
+    ])
+}
+
+/// Appends ten changes at a time, each in a call of its own. Returns their number.
+async fn append(publisher: Publisher, length: u64, n_rounds: u64) -> Result<u64, CliError> {
+    for _ in 0..n_rounds {
+        for _ in 1..SMALL_MAP {
+            drop(publisher.submit(&Append { length, n_changes: 1 }).await.map_err(refused)?);
+        }
+        ask::<Keeper, _>(&publisher, Append { length, n_changes: 1 }).await?;
+    }
+    Ok(n_rounds * SMALL_MAP)
+}
+
+async fn read_pages(publisher: Publisher, length: u64, n_pages: u64) -> Result<u64, CliError> {
+    let history = publisher.key::<Keeper>(length).history(History::<Entry>::new());
+    for _ in 0..n_pages {
+        let n_changes =
+            history.range(..).rev().limit(PAGE_CHANGES).await.map_err(to_failure)?.len();
+        if n_changes != PAGE_CHANGES {
+            return Err(failed(format!("the newest page has {n_changes} changes")));
+        }
+    }
+    Ok(n_pages)
+}
+
 async fn ask<S: Service, R: Request>(
     publisher: &Publisher,
     request: R,
@@ -230,6 +294,14 @@ struct Change {
     n_entries: u64,
 }
 
+/// Appends to the history that keeps `length` changes.
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "bench-keeper", type = "bench.append.v1", key = length, reply = bool)]
+struct Append {
+    length: u64,
+    n_changes: u64,
+}
+
 /// Adds one to the state of its key, which is also the reply.
 #[derive(Event, Serialize, Deserialize)]
 #[event(topic = "bench-keeper", type = "bench.count.v1", key = key, reply = u64)]
@@ -259,7 +331,7 @@ impl Service for Keeper {
     const NAME: &'static str = "bench-keeper";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
-        plan.on(Self::fill).on(Self::change).on(Self::count)
+        plan.on(Self::fill).on(Self::change).on(Self::count).on(Self::append)
     }
 }
 
@@ -283,6 +355,17 @@ impl Keeper {
         entry.n_changes += 1;
         entries.insert(name, &entry);
         Ok(*n)
+    }
+
+    async fn append(&mut self, n: &mut u64, append: Append, cx: &mut StateCx) -> Handled<bool> {
+        for _ in 0..append.n_changes {
+            *n += 1;
+            cx.append(
+                History::new().keep(append.length),
+                &Entry { n_changes: *n, text: "x".repeat(75) },
+            );
+        }
+        Ok(true)
     }
 
     async fn count(&mut self, n: &mut u64, _: Count, _: &mut Cx) -> Handled<u64> {
