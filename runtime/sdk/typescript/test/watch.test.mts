@@ -92,7 +92,7 @@ suite("a watcher", () => {
 
   test("throws what a retry cannot fix", async () => {
     await addAll("wrong", [1]);
-    await assert.rejects(node.watch("nobody", "a").next(), { status: 404 });
+    await assert.rejects(node.watch("nobody", "a").next(), { status: 409 });
     await assert.rejects(node.watch(counter, "a", { after: "x" }).next(), { status: 400 });
     const texts = service("counter", { state: z.string(), initial: () => "" });
     await assert.rejects(node.watch(texts, "wrong").next(), { name: "DataError" });
