@@ -1,6 +1,7 @@
 //! Commands, metrics and the dashboard of three real nodes read, repair, reset and remove keyed state.
 
 use std::fs::File;
+use std::thread;
 
 use serde_json::{Value, json};
 
@@ -42,6 +43,24 @@ fn operators_read_repair_reset_and_remove_state() {
     unreadable_state_is_a_problem(&cluster);
     seeks_need_a_decision(&cluster);
     removal_needs_a_decision(&cluster);
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn a_watch_of_a_quiet_key_reports_no_outage() {
+    let cluster = Cluster::of_test_nodes("carts", &[RELAXED]);
+    cluster.wait_for_text(SHOW, "tidings.expiry.v1 n1, n2, n3");
+    let ended = thread::scope(|scope| {
+        let watching = scope.spawn(|| cluster.command("state watch carts quiet -n 2").end());
+        // A node answers a watcher after five seconds without a change.
+        thread::sleep(secs(7));
+        while !watching.is_finished() {
+            add(&cluster, &["quiet"]);
+            thread::sleep(millis(200));
+        }
+        watching.join().unwrap()
+    });
+    assert_eq!((ended.stdout.lines().count(), ended.stderr.as_str()), (2, ""));
 }
 
 fn keys_are_read_and_listed(cluster: &Cluster) {

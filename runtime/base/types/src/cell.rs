@@ -13,7 +13,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::name::TopicName;
+use crate::event::KEYED_TYPE_PREFIX;
+use crate::name::{GroupName, TopicName};
 use crate::offset::{LogIndex, Offset};
 
 /// The most cells that can share topics.
@@ -237,6 +238,11 @@ pub enum CellConflict {
          topic out of cell.topics"
     )]
     HasEvents { topic: TopicName },
+    #[error(
+        "the service {service} has a handler with key_by, which a cell cannot run; replace that handler, and forget \
+         its type that begins with {KEYED_TYPE_PREFIX}: see `tidings service forget --help`"
+    )]
+    KeyedCopies { service: GroupName },
 }
 
 #[cfg(test)]

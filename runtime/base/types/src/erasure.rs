@@ -4,6 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::event::is_keyed_type;
 use crate::id::TopicId;
 pub use crate::layout::erasure_scope::{ErasureCut, ErasureScope};
 pub use crate::layout::key_digest::KeyDigest;
@@ -43,6 +44,19 @@ pub struct Erasure {
 /// The hashes of the keys whose erasure may erase an event: its own, and for a keyed copy that of its original.
 pub fn erased_by(event: &Event) -> impl Iterator<Item = u64> + use<> {
     [event.key_hash].into_iter().chain(CopiedFrom::of(event).map(|original| original.key.hash))
+}
+
+/// Stands for every key hash, among the keys that an error text may quote.
+pub const ANY_KEY: u64 = u64::MAX;
+
+/// The hash of the key that a text about this event may quote. A keyed copy has the data of another key.
+pub fn quoted_key(event: &Event) -> u64 {
+    if is_keyed_type(event.kind()) { ANY_KEY } else { event.key_hash }
+}
+
+/// Whether an erasure covers a text that may quote the keys with these hashes.
+pub fn quotes_erased(key_hashes: &[u64], is_erased: &dyn Fn(u64) -> bool) -> bool {
+    key_hashes.iter().any(|&hash| hash == ANY_KEY || is_erased(hash))
 }
 
 impl Erasure {

@@ -136,6 +136,23 @@ pub fn is_timer_type(kind: &str) -> bool {
     kind == TIMER_TYPE || kind == WORKFLOW_TIMER_TYPE
 }
 
+/// Begins the type of each copy that a handler with `key_by` gets.
+pub const KEYED_TYPE_PREFIX: &str = "tidings.keyed.";
+
+/// The type of the keyed copies of events with this type.
+pub fn keyed_type(kind: &str) -> String {
+    format!("{KEYED_TYPE_PREFIX}{kind}")
+}
+
+/// The reverse of [`keyed_type`]. Any other type is returned as it is.
+pub fn original_type(kind: &str) -> &str {
+    kind.strip_prefix(KEYED_TYPE_PREFIX).unwrap_or(kind)
+}
+
+pub fn is_keyed_type(kind: &str) -> bool {
+    kind.starts_with(KEYED_TYPE_PREFIX)
+}
+
 /// An event type without its version: `user.signed_up` for `user.signed_up.v1`. A type without a
 /// version is returned as it is.
 pub fn kind_without_version(kind: &str) -> &str {

@@ -8,9 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::ask::is_answers_type;
 use crate::credential::TopicPattern;
-use crate::event::{EXPIRY_TYPE, is_timer_type, kind_without_version};
+use crate::event::{EXPIRY_TYPE, is_keyed_type, is_timer_type, kind_without_version};
 use crate::id::TypeHash;
-use crate::layout::keyed_copy::is_keyed_type;
 use crate::limits::{GROUP_PATTERNS_MAX, GROUP_TYPES_MAX, ID_BYTES_MAX};
 
 /// Stands for the type of a catch-all wherever people read or write one.
@@ -79,6 +78,11 @@ impl fmt::Display for EventFilter {
 }
 
 impl EventFilters {
+    /// Whether a handler has `key_by`.
+    pub fn has_keyed_copies(&self) -> bool {
+        self.iter().any(|filter| is_keyed_type(filter.kind()))
+    }
+
     /// The filter that takes an event. A filter with its type comes before a catch-all.
     pub fn find(&self, topic: &str, event_type: &str) -> Option<&EventFilter> {
         self.find_with(topic, Some(event_type)).or_else(|| self.find_with(topic, None))

@@ -153,7 +153,8 @@ mod tests {
     }
 
     /// The updates as text, when a page has at most two changes.
-    fn next(seen: WatchPosition, (key, changes): (WatchedKey, Vec<Change>)) -> String {
+    fn next(seen: WatchPosition, stored: (WatchedKey, Vec<Change>)) -> String {
+        let (key, changes) = stored;
         let from = key.next_change(seen).unwrap_or(u64::MAX);
         let page = changes.into_iter().filter(|change| change.number >= from).take(2).collect();
         let texts = key.updates(seen, page).into_iter().map(|update| match update.news {

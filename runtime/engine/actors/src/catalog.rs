@@ -54,6 +54,17 @@ impl Catalog {
         ))
     }
 
+    /// Checks that a handler with `key_by` may run. A cell can have one if it was declared during an upgrade.
+    ///
+    /// # Errors
+    /// The reason why its events have to wait.
+    pub fn check_key_by(&self) -> Result<(), String> {
+        if self.cell.borrow().is_some() {
+            return Err("a cell cannot run a handler with key_by".to_owned());
+        }
+        self.check_upgraded("key_by")
+    }
+
     /// The name by which users know a topic, or its id if the name is unknown.
     pub fn topic_text(&self, topic: TopicId) -> String {
         self.topics.name(topic).map_or_else(|| topic.to_string(), |name| name.shown().to_owned())

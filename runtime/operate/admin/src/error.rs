@@ -113,7 +113,7 @@ pub enum EraseError {
     /// A service that the request leaves out has keyed copies of the events that it erases.
     #[error(
         "nothing was erased, because {service} keeps copies of these topics' events for its key_by handlers; add \
-         --service {service}, over HTTP to `services`"
+         --service {service} (over HTTP, add it to `services`)"
     )]
     KeyedCopies { service: String },
 }

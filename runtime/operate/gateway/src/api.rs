@@ -171,7 +171,7 @@ impl Api {
     }
 
     /// The memory for large updates that their watchers have not read. Slow watchers must not use up that of responses.
-    fn watchers(&self) -> &MemoryPool {
+    pub(crate) fn watchers(&self) -> &MemoryPool {
         &self.shared.watchers
     }
 

@@ -25,11 +25,10 @@ use tidings_types::ask::{ANSWERS_TYPE_PREFIX, is_answers_type};
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::{DeclaredSchedules, ScheduleRefused, Timing, ZONE_DEFAULT, tick_type};
 use tidings_types::effect::Refused;
-use tidings_types::event::is_word;
+use tidings_types::event::{KEYED_TYPE_PREFIX, is_keyed_type, is_word};
 use tidings_types::filter::ANY_TYPE;
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::GroupStart;
-use tidings_types::layout::keyed_copy::{KEYED_TYPE_PREFIX, is_keyed_type};
 use tidings_types::limits::{
     GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, ID_BYTES_MAX, PERMISSIONS_MAX,
 };

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tidings_api::error_codes;
 use tidings_types::name::CredentialName;
@@ -202,7 +203,24 @@ impl Usage {
     }
 }
 
+/// Frees a response's memory once the server has written its last byte.
+struct CountedBytes {
+    bytes: Bytes,
+    _memory: PoolMemory,
+}
+
+impl AsRef<[u8]> for CountedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
 impl PoolMemory {
+    /// The same bytes, which hold this memory until the server has written the last of them.
+    pub(crate) fn held_by(self, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(CountedBytes { bytes, _memory: self })
+    }
+
     pub(crate) const fn n_bytes(&self) -> usize {
         self.n_bytes
     }

@@ -7,7 +7,6 @@ use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::Method;
 use axum::response::Response;
-use bytes::Bytes;
 use hyper::body::Body as _;
 use tidings_api::routes::Route;
 use tidings_api::{Permission, error_codes};
@@ -20,18 +19,6 @@ use crate::limits::{MEMORY_WAIT, PAGE_BYTES_MAX, UNCOUNTED_BYTES_MAX};
 use crate::memory_pool::{Owner, PoolMemory};
 use crate::problem::Problem;
 use crate::routes::Matched;
-
-/// Frees a response's memory once the server has written its last byte.
-struct CountedBytes {
-    bytes: Bytes,
-    _memory: PoolMemory,
-}
-
-impl AsRef<[u8]> for CountedBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
 
 /// Answers an admitted request within the node's memory for clients.
 pub(crate) async fn answer_within_memory<F: Future<Output = Response>>(
@@ -65,7 +52,8 @@ pub(crate) async fn answer_within_memory<F: Future<Output = Response>>(
         if n_bytes <= UNCOUNTED_BYTES_MAX {
             return Ok(response);
         }
-        let responses = api.responses();
+        let is_watcher = matched.route == Some(Route::WaitForUpdates);
+        let responses = if is_watcher { api.watchers() } else { api.responses() };
         let memory = match reserved.take() {
             Some(memory) if memory.n_bytes() >= n_bytes => Some(memory),
             // The page has grown during the wait. Its turn has come all the same.
@@ -117,10 +105,5 @@ async fn with_memory(response: Response, memory: PoolMemory) -> Result<Response,
     let (head, body) = response.into_parts();
     let bytes = to_bytes(body, usize::MAX).await;
     let bytes = bytes.map_err(|error| Problem::new(error_codes::DEFECT, error.to_string()))?;
-    Ok(Response::from_parts(head, counted(bytes, memory).into()))
-}
-
-/// The same bytes, which hold this memory until the server has written the last of them.
-pub(crate) fn counted(bytes: Bytes, memory: PoolMemory) -> Bytes {
-    Bytes::from_owner(CountedBytes { bytes, _memory: memory })
+    Ok(Response::from_parts(head, memory.held_by(bytes).into()))
 }

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from typing import Any, assert_type
 
 import pytest
@@ -231,6 +232,14 @@ async def test_the_stored_time_is_read_once_and_its_failure_uses_no_attempt() ->
     run = Rehearsal(service, _read_stored_time=read)
     assert [(await run.handle(Job()))["outcome"] for _ in range(2)] == ["unavailable", "ack"]
     assert await TestCx(now=noon).stored_at() == TestCx(stored_at=noon).blocking_stored_at() == noon
+
+
+async def test_the_stored_time_of_a_missing_event_is_not_awaited(tidings_node: StartNode) -> None:
+    await tidings_node(counter())
+    missing: Any = SimpleNamespace(topic="jobs", offset=7)
+    async with tidings.AsyncClient() as client:
+        with pytest.raises(Unstorable, match="the stored time cannot be read"):
+            await client._read_stored_time("counter", missing, 5)
 
 
 async def test_a_reader_that_is_too_old_shows_in_the_status(tidings_node: StartNode) -> None:

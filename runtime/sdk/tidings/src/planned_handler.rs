@@ -7,9 +7,9 @@ use tidings_actors::service::HandlerPolicy;
 use tidings_core::declaration::Priority;
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::{Timing, ZONE_DEFAULT, tick_type};
+use tidings_types::event::{keyed_type, original_type};
 use tidings_types::filter::ANY_TYPE;
 use tidings_types::layout::emitted_dead_letter::is_emitted_dead_letter;
-use tidings_types::layout::keyed_copy::{keyed_type, original_type};
 use tidings_types::name::TIMER_TOPIC_PREFIX;
 use tidings_types::timer::{EXPIRY_TYPE, FiredTimer};
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use tidings_api::payload::is_tombstone;
 use tidings_types::ask::{ANSWERS_TYPE_PREFIX, answers_type};
+use tidings_types::event::original_type;
 use tidings_types::filter::ANY_TYPE;
-use tidings_types::layout::keyed_copy::original_type;
 use tidings_types::layout::records;
 use tidings_types::limits::GROUP_TYPES_MAX;
 use tidings_types::name::{TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX};

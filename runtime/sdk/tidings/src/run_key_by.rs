@@ -1,5 +1,4 @@
-//! Runs the first half of a handler with `key_by`: it turns an event into its
-//! [keyed copy](tidings_types::layout::keyed_copy), which the handler itself then gets.
+//! Turns an event into its [keyed copy](tidings_types::layout::keyed_copy), which a handler with `key_by` then gets.
 
 use tidings_actors::service::{WorkerEvents, keyed_copy};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
@@ -39,7 +38,7 @@ fn copy(
     let topic = worker_context.topic(delivery.topic, events);
     let context = &worker_context.context;
     let catalog = context.publisher().handle.catalog();
-    catalog.check_upgraded("key_by").map_err(Failure::unavailable)?;
+    catalog.check_key_by().map_err(Failure::unavailable)?;
     let timer_topic =
         context.group.timer_topic().ok().and_then(|name| catalog.topics.readable_id(&name));
     let timer_topic = timer_topic

@@ -27,7 +27,7 @@ import {
   isReserved,
   route,
 } from "./protocol.js";
-import { CallReader, type ReadHost } from "./reader.js";
+import { CallReader, NOT_FOUND, type ReadHost } from "./reader.js";
 import type { Row } from "./row.js";
 import type { Schema } from "./schema.js";
 import { wasAbortSeen, watched } from "./seen-abort.js";
@@ -229,7 +229,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
 
   async storedAt(): Promise<Date> {
     const path = route`/v1/services/${this.service}/stored-time?event=${this.topic}@${this.offset}`;
-    this.#storedTime ??= this.reader.read({ method: "GET", path });
+    this.#storedTime ??= this.reader.read({ method: "GET", path }, NOT_FOUND);
     return new Date((await this.#storedTime).stored_ms);
   }
 

@@ -8,6 +8,7 @@ import type { Steps } from "./steps.js";
 /** A read gets half the timeout of its handler, so that an outage uses no attempt, but at least this time. */
 const READ_MS_MIN = 1_000;
 const ASK_GONE = "T0318";
+export const NOT_FOUND = "T0301";
 
 export interface ReadHost {
   readonly service: string;
@@ -33,7 +34,8 @@ export class CallReader {
     return this.host.service;
   }
 
-  async read<T>(request: Request): Promise<T> {
+  /** `goneCode` is the error code that says that what is read no longer exists. */
+  async read<T>(request: Request, goneCode: string = ASK_GONE): Promise<T> {
     const { signal, timeoutMs, isOverdue } = this.call;
     // A handler that has outlasted its timeout may need this read to record its finished work.
     const sent = isOverdue ? request : { ...request, signal };
@@ -44,8 +46,8 @@ export class CallReader {
       const steps = this.cx?.usedSteps;
       if (steps && signal.aborted) return steps.abandonCaller();
       if (!(cause instanceof RequestError)) throw cause;
-      // An ask that is gone does not come back, so its key must not wait for it.
-      const outcome = cause.code === ASK_GONE ? "unstorable" : "unavailable";
+      // What is gone does not come back, so its key must not wait for it.
+      const outcome = cause.code === goneCode ? "unstorable" : "unavailable";
       const error = this.fail(outcome, "cannot read from the store", cause);
       if (steps) return steps.abandonCaller();
       throw error;

@@ -196,6 +196,7 @@ suite("the stored time", () => {
     scripted.intercept = ({ path }) => {
       if (!path.includes("/stored-time")) return false;
       paths.push(path);
+      if (path.endsWith("@2")) return [404, { code: "T0301", detail: "the event is gone" }];
       return path.endsWith("@0") ? [200, { stored_ms: 7 }] : problem(503, "no leader");
     };
     scripted.start(
@@ -208,6 +209,8 @@ suite("the stored time", () => {
     assert.deepEqual(paths, ["/v1/services/counter/stored-time?event=counts@0"]);
     scripted.grant(add("b", 1));
     assert.deepEqual(await scripted.settled(), ["ack", "unavailable"]);
+    scripted.grant(add("c", 1));
+    assert.deepEqual(await scripted.settled(), ["ack", "unavailable", "unstorable"]);
   });
 
   test("is a test context's `now`, unless it is set", async () => {

@@ -88,6 +88,16 @@ impl NodeClient {
         self.send(Call::of(&request), self.timeout()).await?.json()
     }
 
+    /// As [`NodeClient::call`] for a request that changes nothing, and that a node may hold for this long.
+    pub async fn call_held<T: DeserializeOwned>(
+        &self,
+        request: Request<T>,
+        held: Duration,
+    ) -> Result<T, ClientError> {
+        let wait_max = self.timeout() + held * self.shared.servers.len() as u32;
+        self.send(Call::of(&request), wait_max).await?.json()
+    }
+
     /// As [`NodeClient::call`] for a request that changes nothing, with this much time for each node.
     pub(crate) async fn call_within<T: DeserializeOwned>(
         &self,

@@ -3,7 +3,8 @@
 //! A service acks the original together with the copy, which it appends to its own timer topic. So the copy exists
 //! once, needs no permission, and is replayed by a reset as fired timers are.
 //!
-//! The copy has the original's type behind [`KEYED_TYPE_PREFIX`], and names the original in the header [`COPIED_FROM`]:
+//! The copy has the original's type behind a [prefix](crate::event::KEYED_TYPE_PREFIX), and names the original in
+//! the header [`COPIED_FROM`]:
 //!
 //! ```text
 //!   topic id · "-" · offset · "-" · digest of the original's key, all in hex
@@ -13,11 +14,10 @@ use std::fmt;
 
 use super::key_digest::KeyDigest;
 use super::records::Event;
+use crate::event::is_keyed_type;
 use crate::id::TopicId;
 use crate::offset::{Offset, TopicOffset};
 
-/// Begins the type of each keyed copy.
-pub const KEYED_TYPE_PREFIX: &str = "tidings.keyed.";
 /// The header with a [`CopiedFrom`].
 pub const COPIED_FROM: &str = "tidings-copied-from";
 
@@ -26,20 +26,6 @@ pub const COPIED_FROM: &str = "tidings-copied-from";
 pub struct CopiedFrom {
     pub position: TopicOffset,
     pub key: KeyDigest,
-}
-
-/// The type of the keyed copies of events with this type.
-pub fn keyed_type(kind: &str) -> String {
-    format!("{KEYED_TYPE_PREFIX}{kind}")
-}
-
-/// The reverse of [`keyed_type`]. Any other type is returned as it is.
-pub fn original_type(kind: &str) -> &str {
-    kind.strip_prefix(KEYED_TYPE_PREFIX).unwrap_or(kind)
-}
-
-pub fn is_keyed_type(kind: &str) -> bool {
-    kind.starts_with(KEYED_TYPE_PREFIX)
 }
 
 impl CopiedFrom {

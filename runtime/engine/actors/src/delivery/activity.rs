@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tidings_api::{PROGRESS_MESSAGE_BYTES_MAX, ProgressInfo};
 use tidings_core::worker_batches::Delivery;
+use tidings_types::erasure::{quoted_key, quotes_erased};
 use tidings_types::limits::STEP_NAME_BYTES_MAX;
 use tidings_types::offset::TopicOffset;
 
@@ -60,7 +61,7 @@ impl RunningCall {
     pub fn new(delivery: &Delivery, since: Duration) -> Self {
         Self {
             event: delivery.address(),
-            key_hash: delivery.event.key_hash,
+            key_hash: quoted_key(&delivery.event),
             attempt: delivery.attempt,
             since,
             ran_before: Duration::ZERO,
@@ -153,7 +154,9 @@ impl WorkerActivity {
     /// Forgets the texts that the handlers of erased keys have written.
     pub(crate) fn forget_texts(&self, is_erased: &dyn Fn(u64) -> bool) {
         let Calls { own, lent } = &mut *self.0.lock();
-        for call in own.iter_mut().chain(lent).filter(|call| is_erased(call.key_hash)) {
+        for call in
+            own.iter_mut().chain(lent).filter(|call| quotes_erased(&[call.key_hash], is_erased))
+        {
             call.activity.step = None;
             if let Some(progress) = &mut call.activity.progress {
                 progress.message = None;

@@ -15,6 +15,7 @@ use ractor::ActorRef;
 use tidings_core::worker_batches::{
     BatchId, BatchReport, Delivery, DeliveryResult, Recall, WorkerBatches,
 };
+use tidings_types::erasure::quoted_key;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::offset::TopicOffset;
 use tidings_types::sync;
@@ -210,7 +211,7 @@ impl WorkerInbox {
             let class = if has_timed_out { FailureClass::Timeout } else { FailureClass::Panic };
             let fail = |delivery: &Delivery| {
                 culprit.get_or_insert_with(|| delivery.clone());
-                key_hashes.push(delivery.event.key_hash);
+                key_hashes.push(quoted_key(&delivery.event));
                 fail(delivery, class)
             };
             batches.crash(fail, now)

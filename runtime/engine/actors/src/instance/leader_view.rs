@@ -19,6 +19,7 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::TopicOffset;
 use tidings_types::version::ClusterVersion;
 use tidings_types::watch::Update;
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -208,7 +209,7 @@ impl Cluster for LeaderView {
         }
         old_reads.insert(reader.group.clone(), Instant::now());
         let pubsub = self.pubsub.clone();
-        tokio::spawn(async move { call(&pubsub, &reader).await });
+        Handle::current().spawn(async move { call(&pubsub, &reader).await });
     }
 
     fn run_result(&self, query: RunQuery) -> BoxFuture<'_, Result<RunResultInfo, RunLookupError>> {

@@ -4,10 +4,10 @@ use bytes::Bytes;
 use tidings_core::worker_batches::Delivery;
 use tidings_types::derived_id::DerivedIds;
 use tidings_types::erasure::KeyDigest;
-use tidings_types::event::{ID_BYTES, NewEvent};
+use tidings_types::event::{ID_BYTES, NewEvent, keyed_type};
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers::{self, CAUSE, CHOSEN_ID, KAFKA_KEY, KEY_ENCODING, SOURCE};
-use tidings_types::layout::keyed_copy::{COPIED_FROM, CopiedFrom, keyed_type};
+use tidings_types::layout::keyed_copy::{COPIED_FROM, CopiedFrom};
 use tidings_types::layout::records::single_event;
 
 /// The headers that describe the original's cause or key, and so are wrong for its copy.

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::RwLock;
 use tidings_api::{UndecodableInfo, time_text};
 use tidings_core::worker_batches::DeliveryResult;
-use tidings_types::erasure::ERASED_TEXT;
+use tidings_types::erasure::{ERASED_TEXT, quoted_key, quotes_erased};
 use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::Event;
@@ -62,7 +62,9 @@ impl DecodeFailures {
 
     pub fn forget_error_texts(&self, is_erased: &dyn Fn(u64) -> bool) {
         self.change(|types| {
-            for (failures, _) in types.values_mut().filter(|(_, key_hash)| is_erased(*key_hash)) {
+            for (failures, _) in
+                types.values_mut().filter(|(_, key_hash)| quotes_erased(&[*key_hash], is_erased))
+            {
                 failures.last_error = ERASED_TEXT.to_owned();
             }
         });
@@ -88,6 +90,6 @@ fn add(types: &mut Types, event: &Event, error: &str, wall_ms: u64) {
         (UndecodableInfo { kind, since, ..UndecodableInfo::default() }, 0)
     });
     failures.events += 1;
-    *key_hash = event.key_hash;
+    *key_hash = quoted_key(event);
     cut_message(error).clone_into(&mut failures.last_error);
 }

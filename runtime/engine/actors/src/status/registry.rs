@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tidings_core::supervision::{Health, Restart, Strategy};
-use tidings_types::erasure::ERASED_TEXT;
+use tidings_types::erasure::{ERASED_TEXT, quotes_erased};
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::layout::acks::cut_message;
@@ -16,14 +16,6 @@ use tidings_types::name::GroupName;
 use crate::delivery::worker_inbox::WorkerInbox;
 use crate::status::decode_failures::DecodeFailures;
 use crate::status::timeout_streaks::TimeoutStreaks;
-
-/// Stands for every key hash, among the keys that an error text may quote.
-pub(crate) const ANY_KEY: u64 = u64::MAX;
-
-/// Whether an erasure covers a text that may quote the keys with these hashes.
-pub fn quotes_erased(key_hashes: &[u64], is_erased: &dyn Fn(u64) -> bool) -> bool {
-    key_hashes.iter().any(|&hash| hash == ANY_KEY || is_erased(hash))
-}
 
 /// State of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

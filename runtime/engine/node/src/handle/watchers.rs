@@ -79,7 +79,8 @@ impl ServerParts {
     ) -> Result<Vec<Update>, ReadStateError> {
         let started = Instant::now();
         let turns = &self.cell.foreign_watches;
-        let turn = turns.acquire().await.expect("the semaphore is never closed");
+        let Ok(turn) = timeout_at(deadline, turns.acquire()).await else { return Ok(Vec::new()) };
+        let turn = turn.expect("the semaphore is never closed");
         // A held call would keep the other watchers from their turn.
         let is_held = turns.available_permits() > 0 && started < deadline;
         let call = CellCall::repeatable(Channel::Partition(partition));

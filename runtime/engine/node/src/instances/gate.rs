@@ -288,7 +288,8 @@ impl Gate {
                     from,
                     id,
                     credential(),
-                    (Quota::Watchers, WAITING_WATCHERS_MAX),
+                    Quota::Watchers,
+                    WAITING_WATCHERS_MAX,
                     async move {
                         let updates = cluster.watch(query, WAIT_HELD_MAX).await;
                         WatchQuery::encode_reply(&!updates.is_ok_and(|updates| updates.is_empty()))
@@ -319,7 +320,7 @@ impl Gate {
         by: Option<CredentialName>,
         result: impl Future<Output = Bytes> + Send + 'static,
     ) {
-        self.answer_within(to, id, by, (Quota::WaitingCalls, INSTANCE_WAITS_MAX), result);
+        self.answer_within(to, id, by, Quota::WaitingCalls, INSTANCE_WAITS_MAX, result);
     }
 
     /// As [`Self::answer_with`], for a call that counts towards this quota and its capacity.
@@ -328,7 +329,8 @@ impl Gate {
         to: NodeId,
         id: u64,
         by: Option<CredentialName>,
-        (quota, capacity): (Quota, usize),
+        quota: Quota,
+        capacity: usize,
         result: impl Future<Output = Bytes> + Send + 'static,
     ) {
         let Some((credential, link)) = by.as_ref().zip(self.instances.links.get(to)) else {

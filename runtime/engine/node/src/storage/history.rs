@@ -1,5 +1,4 @@
-//! Reads a key's [history](tidings_types::layout::history) from the store: its changes, its past states, and the next
-//! updates of a watcher.
+//! Reads a key's [history](tidings_types::layout::history) from the store: changes, past states and updates.
 
 use std::ops::RangeInclusive;
 

@@ -9,7 +9,6 @@ use tidings_state_machine::{GroupView, StateMachine};
 use tidings_types::credential::TopicPattern;
 use tidings_types::erasure::{ERASURE_KEYS_MAX, ErasureScope, KeyDigest};
 use tidings_types::id::TopicId;
-use tidings_types::layout::keyed_copy::is_keyed_type;
 use tidings_types::limits::KEY_BYTES_MAX;
 use tidings_types::name::service_of;
 
@@ -57,7 +56,7 @@ pub(super) fn scope_of(
     }
     let mut topics = topics_of(request, state, unknown)?;
     let keeps_copies = |group: &GroupView| {
-        group.filters.iter().any(|filter| is_keyed_type(filter.kind()))
+        group.filters.has_keyed_copies()
             && read_topics(group, state).any(|topic| topics.contains(&topic))
             && timer_topic(group, state).is_some_and(|topic| !topics.contains(&topic))
     };

@@ -13,6 +13,7 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::{Command, ReplayEmits};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
+use tidings_types::timer::TIMER_TYPE;
 use tokio::time::sleep;
 
 use crate::admin::Admin;
@@ -384,7 +385,16 @@ impl Seeks<'_> {
             let start = TopicOffset::new(topic.id, topic.start);
             let n_silent = self.count_silent(group.id, name, &topic.name, start, emits).await?;
             if group.name.is_timer_topic(&topic.name) {
-                events.missing_timers = topic.start.get();
+                let has_copies = group.filters.has_keyed_copies();
+                if !has_copies || group.filters.iter().any(|filter| filter.kind() == TIMER_TYPE) {
+                    events.missing_timers = topic.start.get();
+                }
+                if has_copies && topic.start > Offset::ZERO && emits == ReplayEmits::Once {
+                    events.gaps.push(format!(
+                        "{} may have lost copies for key_by, which only --emit-again makes anew",
+                        topic.name
+                    ));
+                }
                 continue;
             }
             let n_gaps = self.reader.count_gaps(topic.id, topic.start..topic.end).await;

@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use tidings_actors::status::registry::quotes_erased;
 use tidings_actors::telemetry::incidents::IncidentKind;
 use tidings_api::{IncidentInfo, time_text};
-use tidings_types::erasure::ERASED_TEXT;
+use tidings_types::erasure::{ERASED_TEXT, quotes_erased};
 use tidings_types::layout::acks::cut_message;
 
 const INCIDENTS_MAX: usize = 200;

@@ -22,9 +22,9 @@ use tidings_node::http_consumers::{
     Ack, Attempts, Consumer, EventOutcome, HOLDING_MAX, LeasedEvent, NamedToken, Outcome, Plan,
     Receipt, RunningHandler, Token,
 };
+use tidings_types::event::keyed_type;
 use tidings_types::layout::entries::MapEntry;
 use tidings_types::layout::history::NewChanges;
-use tidings_types::layout::keyed_copy::keyed_type;
 use tidings_types::limits::KEY_TIMERS_MAX;
 use tidings_types::stack_trace::StackTrace;
 use tidings_types::step::Step;
@@ -243,9 +243,13 @@ async fn check_outcome(
 ) -> Result<Effects, Problem> {
     let call = host.call;
     check_fields(body, call.consumer, call.cause)?;
-    if (body.history.is_some() || body.copy_to_key.is_some())
-        && let Err(reason) = call.node.catalog().check_upgraded("a history or key_by")
-    {
+    let catalog = call.node.catalog();
+    let is_possible = match (&body.copy_to_key, &body.history) {
+        (Some(_), _) => catalog.check_key_by(),
+        (None, Some(_)) => catalog.check_upgraded("a history"),
+        (None, None) => Ok(()),
+    };
+    if let Err(reason) = is_possible {
         return Ok(Effects::Replaced(Box::new(Outcome::Unavailable(reason))));
     }
     // Boxed, so that the future of a plain ack stays small.

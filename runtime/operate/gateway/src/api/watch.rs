@@ -27,7 +27,6 @@ use crate::live::EVENT_STREAM_HEADERS;
 use crate::memory_pool::PoolMemory;
 use crate::params::group;
 use crate::problem::Problem;
-use crate::response_memory::counted;
 
 /// Begins each stream. Browsers would otherwise wait 3 s before they reconnect.
 const RETRY_FIELD: &str = "retry: 500\n\n";
@@ -129,7 +128,7 @@ impl Watcher {
             } else if let Some(memory) =
                 reserved.take().or_else(|| pool.try_take(self.caller.credential(), n_bytes))
             {
-                counted(events, memory)
+                memory.held_by(events)
             } else {
                 drop((updates, events));
                 let deadline = Instant::now() + WATCH_MEMORY_WAIT;

@@ -756,9 +756,15 @@ class AsyncClient:
     async def _read_stored_time(
         self, service: str, event: _wire.Delivery, timeout: float
     ) -> datetime:
+        """Raises `Unstorable` if the event is gone, since no later attempt could find it."""
         query = urlencode({"event": f"{event.topic}@{event.offset}"})
         path = f"{_path_of(service)}/stored-time?{query}"
-        found = await self._request("GET", path, None, _wire.StoredTime, timeout)
+        try:
+            found = await self._request("GET", path, None, _wire.StoredTime, timeout)
+        except Refused as refused:
+            if refused.code == _NOT_FOUND:
+                raise Unstorable(f"the stored time cannot be read: {refused}") from None
+            raise
         return datetime.fromtimestamp(found.stored_ms / 1000, UTC)
 
     async def _read_answers(

@@ -14,7 +14,7 @@ impl Cx {
     ///
     /// # Errors
     /// - If the log cannot be read now. With `?`, the event is retried without using up an attempt.
-    /// - A fatal failure if the event is a redriven dead letter that its topic no longer has, or if a broker stores it.
+    /// - A fatal failure if a broker stores the event, or if its topic no longer has it, as after a late redrive.
     pub async fn stored_at(&self) -> Handled<SystemTime> {
         let delivery = &self.metadata.delivery;
         if delivery.event.origin().is_some() {

@@ -22,7 +22,6 @@ use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProcessId, TopicId};
 use tidings_types::layout::command::{DeclaredTypes, GroupStart, ReplayEmits};
-use tidings_types::layout::keyed_copy::is_keyed_type;
 use tidings_types::limits::{ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUPS_MAX, ID_BYTES_MAX};
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName, service_of};
 use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
@@ -69,7 +68,10 @@ pub(crate) fn create_group(
     if is_stateful {
         state.cells().check_state_stays_whole(&name, &topics)?;
     }
-    if state.cell().is_some() && types.filters().iter().any(|filter| is_keyed_type(filter.kind())) {
+    if state.version >= ClusterVersion::SECOND
+        && state.cell().is_some()
+        && types.filters().has_keyed_copies()
+    {
         return Err(MoveRefused::KeyedCopies { service: name }.into());
     }
     check_owner(state, &name)?;

@@ -18,6 +18,7 @@ use std::slice;
 use bytes::Bytes;
 use tidings_types::attachment::Attachment;
 use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::event::is_keyed_type;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::{AckKind, AckRange, Exception, ack_ranges};
 use tidings_types::layout::cancellation::CancelledTimer;
@@ -26,9 +27,9 @@ use tidings_types::layout::key_transactions::{
     EMITTED_HEADER_BYTES, KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite,
     SettledEvent,
 };
-use tidings_types::layout::keyed_copy::is_keyed_type;
 use tidings_types::layout::records::Records;
 use tidings_types::layout::row::{Row, RowTimer};
+use tidings_types::name::TopicName;
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 use tidings_types::version::ClusterVersion;
@@ -274,8 +275,8 @@ pub(crate) fn handles_any(state: &StateMachine, group: GroupId, records: &Record
         .filter(|it| !records.is_reply() && it.subscriptions.contains_key(&records.topic));
     reader.is_some_and(|it| {
         let topic = state.topic_name(records.topic).map_or("", |name| name.shown());
-        let is_handled = |kind: &str| it.filters.matches(topic, kind) && !is_keyed_type(kind);
-        records.events().flatten().any(|event| is_handled(event.kind()))
+        !state.topic_name(records.topic).is_some_and(TopicName::is_timer_topic)
+            && records.events().flatten().any(|event| it.filters.matches(topic, event.kind()))
     })
 }
 
@@ -399,7 +400,7 @@ pub(crate) fn reset_state(
     found.large_states = LargeStates::default();
     delete_state(group, effects);
     effects.push(Effect::SeekApplied(found.snapshot(group, topics)));
-    let has_copies = found.filters.iter().any(|filter| is_keyed_type(filter.kind()));
+    let has_copies = found.filters.has_keyed_copies();
     asks::remove_asks_of(state, group, effects);
     // The replay makes new keyed copies, and a later silent reset would count the old ones too.
     if emits_again && has_copies && state.version >= ClusterVersion::SECOND {

@@ -45,7 +45,7 @@ pub(crate) struct WatchArgs {
     /// The key
     key: String,
     /// Continue after this change number or position, instead of starting with the current state
-    #[arg(long, value_name = "NUMBER")]
+    #[arg(long, value_name = "POSITION")]
     after: Option<String>,
     /// Print only states, without the changes in the key's history
     #[arg(long)]
@@ -56,6 +56,8 @@ pub(crate) struct WatchArgs {
 }
 
 const HEADER: [&str; 4] = ["NUMBER", "TIME", "VERSION", "CHANGE"];
+/// How long a node holds the request of a watcher whose key does not change.
+const WATCH_WAIT: Duration = Duration::from_secs(5);
 /// The pause before a watch asks a cluster again that has not answered.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
@@ -110,7 +112,7 @@ pub(super) async fn list(
             last.number
         ));
     }
-    let past = CommandLine::new(&format!("tidings state history --at {}", history.last));
+    let past = CommandLine::new(format!("tidings state history --at {}", history.last));
     output.next(&[&past.operand(&group).operand(&query.key).to_string(), &watch]);
     Ok(())
 }
@@ -130,7 +132,8 @@ pub(super) async fn watch(
     let mut has_begun = false;
     let mut is_cut_off = false;
     while n_left > 0 {
-        let page = match client.call(WaitForUpdates::request(&group, &query)).await {
+        let page = match client.call_held(WaitForUpdates::request(&group, &query), WATCH_WAIT).await
+        {
             Ok(page) => page,
             Err(error) if has_begun && is_transient(&error) => {
                 if !std::mem::replace(&mut is_cut_off, true) {

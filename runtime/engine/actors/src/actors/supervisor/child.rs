@@ -7,6 +7,7 @@ use ractor::{Actor, ActorCell, ActorId, SpawnErr};
 use tidings_core::supervision::{ExitReason, Restart};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_core::{Input, member};
+use tidings_types::erasure::ANY_KEY;
 use tidings_types::id::GroupId;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::stack_trace::StackTrace;
@@ -22,7 +23,6 @@ use crate::messages::pubsub_client::PubSubClient;
 use crate::service::child_actor::ActorSlot;
 use crate::service::spec::{ActorSpec, NewHandler, ServiceEnv, TaskSpec};
 use crate::service::worker_events::WorkerParts;
-use crate::status::registry::ANY_KEY;
 
 /// A worker, a task or a user's actor.
 pub(crate) struct Child {

@@ -66,6 +66,10 @@ async fn both_kinds_of_reset_rebuild_the_same_totals() {
     }
     assert_eq!(spent(node.publisher()).await, totals([("ann", 5), ("bob", 10)]));
     assert_eq!(node.dead_letters().await.len(), 0);
+    // The last reset has trimmed the timer topic, as retention might.
+    let plain = ResetRequest { emit_again: false, accept_gap: false, dry_run: false };
+    let error = node.admin().seeks().reset_state(&group("bidders"), plain).await.unwrap_err();
+    assert!(error.to_string().contains("may have lost copies"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -164,6 +164,13 @@ impl<'a> CellQueries<'a> {
             return Err(CellConflict::OtherCell { stored, given });
         }
         let Some(CellSettings { cell, topics }) = settings else { return Ok(()) };
+        if self.state.cell().is_none()
+            && self.state.version >= ClusterVersion::SECOND
+            && let Some(group) =
+                self.state.groups.values().find(|group| group.filters.has_keyed_copies())
+        {
+            return Err(CellConflict::KeyedCopies { service: group.name.clone() });
+        }
         let has_all_keys = match self.ownership() {
             // The events from the time of a recovery are not direct, so no group would get them.
             Some(_) if self.state.link.restore_epochs.has_restore() => false,
