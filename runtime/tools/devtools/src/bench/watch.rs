@@ -10,7 +10,7 @@ use tidings::prelude::*;
 use tidings_admin::NodeInternals;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
-use tidings_command::output::count;
+use tidings_command::output::count_noun;
 use tidings_command::process;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -81,10 +81,10 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
         context.output.one(&result?, |result| {
             let WatchResult { reply_p50_us, p50_us, p99_us, p50_in_replies, .. } = result;
             format!(
-                "watch: {} watchers of {} keys, in {} MiB\n  a change arrives after p50 {p50_us} µs   p99 {p99_us} µs\n  \
+                "watch: {} of {}, in {} MiB\n  a change arrives after p50 {p50_us} µs   p99 {p99_us} µs\n  \
                  the median takes as long as {p50_in_replies:.2} replies of {reply_p50_us} µs",
-                count(watchers),
-                count(keys),
+                count_noun(watchers, "watcher"),
+                count_noun(keys, "key"),
                 result.resident_bytes >> 20
             )
         })
