@@ -120,11 +120,21 @@ leased = call("lease", asker, service="trips")
 ask = {"timeout_ms": 1, "context": 7, "requests": [{**order, "service": "billing", "topic": "orders", "key": "b"}]}
 maps = {"legs": {"version": 1, "set": {"first": {"to": "Oslo"}}}}
 outcome = {"outcome": "ack", "token": leased["events"][0]["token"], "asks": [ask], "maps": maps}
+outcome.update(state={"legs": 1}, history={"version": 1, "changes": ["planned"], "keep": 10})
 call("report", {"outcomes": [outcome]}, service="trips")
 (ended,) = call("lease", asker, service="trips")["events"]
 assert call("readAnswers", service="trips", ask=ended["data"]["ask"]) == ended["answers"]
 assert call("readEntries", {"key": "t-1", "map": "legs", "with_state": True}, service="trips")["entries"]
 assert call("showState", service="trips", key="t-1", with_asks="true")["asks"]
+
+# That key has a history and watchers.
+trip = {"service": "trips", "key": "t-1"}
+assert [change["value"] for change in call("readChanges", **trip)["changes"]] == ["planned"]
+assert call("showPastState", **trip, number=1)["state"]["value"] == {"legs": 1}
+assert [update["kind"] for update in call("waitForUpdates", **trip, after=0)["updates"]] == ["change", "state"]
+call("watchKey", **trip).close()
+assert call("showStoredTime", service="trips", event="trips@0")["stored_ms"]
+call("reportOldReader", {"version": 2, "supported": 1}, service="trips")
 
 # A job records steps and reports its progress, another one waits behind it, and both end without an ack.
 exporter = {"plan": {"handlers": [{"topic": "exports", "priority": "high", "cancellable": True}]}, "lease_ms": 60_000}

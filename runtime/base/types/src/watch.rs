@@ -131,8 +131,13 @@ mod tests {
     use crate::layout::entries::EntryWrites;
     use crate::layout::history::{AppendingCall, HISTORY_MAP, NewChanges, change_name};
 
+    struct Stored {
+        key: WatchedKey,
+        changes: Vec<Change>,
+    }
+
     /// A key whose history has one change for each letter, and whose state is all of them.
-    fn key(id: u64, letters: &str, keep: Option<u64>) -> (WatchedKey, Vec<Change>) {
+    fn key(id: u64, letters: &str, keep: Option<u64>) -> Stored {
         let entry = |text: String| MapEntry { version: 1, json: text.into() };
         let values = letters.chars().map(|letter| entry(letter.into())).collect();
         let call = AppendingCall {
@@ -149,12 +154,11 @@ mod tests {
             |number| writes.maps[HISTORY_MAP].entries[&change_name(number)].clone().unwrap();
         let changes =
             numbers.map(|number| Change::parse(number, stored(number)).unwrap()).collect();
-        (WatchedKey { state: Some(entry(letters.into())), history }, changes)
+        Stored { key: WatchedKey { state: Some(entry(letters.into())), history }, changes }
     }
 
     /// The updates as text, when a page has at most two changes.
-    fn next(seen: WatchPosition, stored: (WatchedKey, Vec<Change>)) -> String {
-        let (key, changes) = stored;
+    fn next(seen: WatchPosition, Stored { key, changes }: Stored) -> String {
         let from = key.next_change(seen).unwrap_or(u64::MAX);
         let page = changes.into_iter().filter(|change| change.number >= from).take(2).collect();
         let texts = key.updates(seen, page).into_iter().map(|update| match update.news {
@@ -167,18 +171,18 @@ mod tests {
 
     #[test]
     fn the_state_follows_the_changes_that_have_led_to_it() {
-        let seen = key(1, "ab", None).0.position();
+        let seen = key(1, "ab", None).key.position();
         assert_eq!(next(seen, key(1, "ab", None)), "");
         assert_eq!(next(seen, key(1, "abcd", None)), "change@3 change@4 state@4");
         assert_eq!(next(seen, key(1, "abcde", None)), "change@3 change@4");
         assert_eq!(next(seen, key(1, "abc", Some(1))), "change@3 state@3");
-        assert_eq!(next(key(1, "", None).0.position(), key(1, "a", None)), "change@1 state@1");
+        assert_eq!(next(key(1, "", None).key.position(), key(1, "a", None)), "change@1 state@1");
         assert_eq!(next("2".parse().unwrap(), key(9, "xyz", None)), "change@3 state@3");
     }
 
     #[test]
     fn a_position_that_was_trimmed_deleted_or_restored_away_is_reset() {
-        let seen = key(1, "ab", None).0.position();
+        let seen = key(1, "ab", None).key.position();
         assert_eq!(next(seen, key(1, "abcd", Some(1))), "reset@4");
         assert_eq!(next(seen, key(1, "", None)), "reset@0");
         assert_eq!(next(seen, key(2, "ab", None)), "reset@2");
@@ -190,7 +194,7 @@ mod tests {
 
     #[test]
     fn a_position_is_read_back_from_its_text() {
-        let position = key(1, "ab", None).0.position();
+        let position = key(1, "ab", None).key.position();
         assert_eq!(position.to_string().parse(), Ok(position));
         for text in ["", "x", "1-2", "1-2-3-4", "-1"] {
             assert_eq!(text.parse::<WatchPosition>(), Err(BadPosition), "{text}");

@@ -196,7 +196,8 @@ suite("the stored time", () => {
     scripted.intercept = ({ path }) => {
       if (!path.includes("/stored-time")) return false;
       paths.push(path);
-      if (path.endsWith("@2")) return [404, { code: "T0301", detail: "the event is gone" }];
+      if (path.endsWith("@2"))
+        return [404, { code: "T0301", retry: "after_refresh", detail: "gone" }];
       return path.endsWith("@0") ? [200, { stored_ms: 7 }] : problem(503, "no leader");
     };
     scripted.start(
