@@ -451,8 +451,9 @@ class Cx(Generic[State, Db]):
         """Returns when the cluster stored the event. Use it to check a deadline.
 
         Unlike `time`, no publisher can choose it. Unlike `now`, it does not move with an outage.
-        The first call costs a request. If that fails, the event is redelivered without using an
-        attempt, even if the handler catches the error.
+        The first call costs a request. During an outage, the event is redelivered without using an
+        attempt, even if the handler catches the error. If the topic no longer holds the event,
+        this raises `Unstorable`.
         """
         return await self._read_stored_time(is_blocking=False)
 
