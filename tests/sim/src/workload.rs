@@ -349,6 +349,7 @@ impl Workload {
             low: names(&|it| version.handles(it) && self.priority(it) == Priority::Low),
             ..Declaration::default()
         }
+        .with_state_version(is_stateful.then_some(u32::MAX))
     }
 
     pub(crate) fn is_batched(&self, event_type: EventType) -> bool {

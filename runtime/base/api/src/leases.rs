@@ -170,6 +170,10 @@ pub struct LeasedEventInfo<'a> {
     /// this time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub asked_ms: Option<u64>,
+    /// For a stateful service: when the event was stored, in milliseconds since 1970. If it is absent, the client asks
+    /// `GET /v1/services/{service}/stored-time`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stored_ms: Option<u64>,
     /// The first page of the answers that the event delivers. If an answers event lacks it, the client fetches that
     /// page itself.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -13,7 +13,6 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::event::KEYED_TYPE_PREFIX;
 use crate::name::{GroupName, TopicName};
 use crate::offset::{LogIndex, Offset};
 
@@ -223,7 +222,7 @@ impl ForeignKey {
     }
 }
 
-/// The settings of a node contradict the data of its cluster. Nothing was changed.
+/// The settings of a node, or a service, contradict the data of its cluster. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum CellConflict {
     #[error(
@@ -239,10 +238,10 @@ pub enum CellConflict {
     )]
     HasEvents { topic: TopicName },
     #[error(
-        "the service {service} has a handler with key_by, which a cell cannot run; replace that handler, and forget \
-         its type that begins with {KEYED_TYPE_PREFIX}: see `tidings service forget --help`"
+        "a service named {service} has used key_by in this cell and was removed; a new one would count its events a \
+         second time in the other cells, so give it another name"
     )]
-    KeyedCopies { service: GroupName },
+    CountedBefore { service: GroupName },
 }
 
 #[cfg(test)]

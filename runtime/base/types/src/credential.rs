@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::name::{
-    BadName, CredentialName, GroupName, INTERNAL_PREFIX, TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX,
-    TopicName, service_of,
+    BadName, CredentialName, GroupName, INTERNAL_PREFIX, KEYED_TOPIC_PREFIX, OWN_TOPIC_PREFIXES,
+    TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX, TopicName, service_of,
 };
 
 /// A credential, as the replicated state keeps it. It does not contain the secret.
@@ -298,6 +298,11 @@ impl TopicPattern {
         Self(TICK_TOPIC_PREFIX.to_owned())
     }
 
+    /// Stands for the keyed topic of a group.
+    pub fn keyed_copies() -> Self {
+        Self(KEYED_TOPIC_PREFIX.to_owned())
+    }
+
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -322,8 +327,7 @@ impl TopicPattern {
     #[inline]
     pub fn text_includes(pattern: &str, topic: &str) -> bool {
         if topic.starts_with(INTERNAL_PREFIX) {
-            return matches!(pattern, TIMER_TOPIC_PREFIX | TICK_TOPIC_PREFIX)
-                && topic.starts_with(pattern);
+            return OWN_TOPIC_PREFIXES.contains(&pattern) && topic.starts_with(pattern);
         }
         pattern
             .strip_suffix('*')

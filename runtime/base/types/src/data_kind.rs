@@ -33,7 +33,7 @@ macro_rules! data_kinds {
 }
 
 data_kinds! {
-    /// The events of publishers, handlers, bridges and cron schedules.
+    /// The events of publishers, handlers, bridges and cron schedules, and their keyed copies.
     Events = "events",
     /// The events of timers that have fired.
     TimerEvents = "timer_events",
@@ -74,7 +74,7 @@ impl DataKind {
             Some(Self::TimerEvents)
         } else if topic.refusing_bridge().is_some() {
             Some(Self::RefusalReports)
-        } else if topic.is_tick_topic() || !topic.is_internal() {
+        } else if topic.is_tick_topic() || topic.is_keyed_topic() || !topic.is_internal() {
             Some(Self::Events)
         } else {
             None

@@ -8,7 +8,7 @@ use crate::event::is_keyed_type;
 use crate::id::TopicId;
 pub use crate::layout::erasure_scope::{ErasureCut, ErasureScope};
 pub use crate::layout::key_digest::KeyDigest;
-use crate::layout::keyed_copy::CopiedFrom;
+use crate::layout::keyed_copy::original_key;
 use crate::layout::records::Event;
 use crate::offset::LogIndex;
 
@@ -43,7 +43,7 @@ pub struct Erasure {
 
 /// The hashes of the keys whose erasure may erase an event: its own, and for a keyed copy that of its original.
 pub fn erased_by(event: &Event) -> impl Iterator<Item = u64> + use<> {
-    [event.key_hash].into_iter().chain(CopiedFrom::of(event).map(|original| original.key.hash))
+    [event.key_hash].into_iter().chain(original_key(event).map(|key| key.hash))
 }
 
 /// Stands for every key hash, among the keys that an error text may quote.

@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::ask::is_answers_type;
 use crate::credential::TopicPattern;
-use crate::event::{EXPIRY_TYPE, is_keyed_type, is_timer_type, kind_without_version};
+use crate::event::{
+    EXPIRY_TYPE, is_keyed_type, is_timer_type, kind_without_version, original_type,
+};
 use crate::id::TypeHash;
 use crate::limits::{GROUP_PATTERNS_MAX, GROUP_TYPES_MAX, ID_BYTES_MAX};
 
@@ -31,8 +33,8 @@ pub struct EventFilter {
 #[serde(from = "Vec<EventFilter>")]
 pub struct EventFilters(Vec<EventFilter>);
 
-/// Whether tidings appends the events of this type to the timer topic of their service.
-pub fn is_timer_topic_type(kind: &str) -> bool {
+/// Whether only tidings makes the events of this type, in the timer topic or the keyed topic of their service.
+pub fn is_internal_type(kind: &str) -> bool {
     is_timer_type(kind) || kind == EXPIRY_TYPE || is_answers_type(kind) || is_keyed_type(kind)
 }
 
@@ -44,8 +46,14 @@ impl EventFilter {
 
     /// A type in all topics where it belongs.
     pub fn of_type(event_type: &str) -> Self {
-        let is_own = is_timer_topic_type(event_type);
-        Self::new(if is_own { TopicPattern::timers() } else { TopicPattern::all() }, event_type)
+        let topic = if is_keyed_type(event_type) {
+            TopicPattern::keyed_copies()
+        } else if is_internal_type(event_type) {
+            TopicPattern::timers()
+        } else {
+            TopicPattern::all()
+        };
+        Self::new(topic, event_type)
     }
 
     /// The ticks of one schedule of a service, by their type.
@@ -81,6 +89,12 @@ impl EventFilters {
     /// Whether a handler has `key_by`.
     pub fn has_keyed_copies(&self) -> bool {
         self.iter().any(|filter| is_keyed_type(filter.kind()))
+    }
+
+    /// Whether a handler with `key_by` takes events of this topic.
+    pub fn has_keyed_copies_of(&self, topic: &str) -> bool {
+        let mut copied = self.iter().filter(|filter| is_keyed_type(filter.kind()));
+        copied.any(|filter| self.find_with(topic, Some(original_type(filter.kind()))).is_some())
     }
 
     /// The filter that takes an event. A filter with its type comes before a catch-all.

@@ -30,6 +30,7 @@ pub mod ask;
 pub mod emitted_asks;
 pub mod emitted_dead_letter;
 pub mod keyed_copy;
+pub mod stored_time;
 
 pub mod ask_page;
 pub mod ask_rows;

@@ -219,6 +219,11 @@ pub const INTERNAL_PREFIX: &str = "tidings.";
 pub const TIMER_TOPIC_PREFIX: &str = "tidings.timers";
 /// The name of a [tick topic](GroupName::tick_topic) begins with this and a dot.
 pub const TICK_TOPIC_PREFIX: &str = "tidings.schedules";
+/// The name of a [keyed topic](GroupName::keyed_topic) begins with this and a dot.
+pub const KEYED_TOPIC_PREFIX: &str = "tidings.keyed";
+/// The prefixes of a group's [own topics](GroupName::is_own_topic). As a pattern, each stands for that topic of any group.
+pub const OWN_TOPIC_PREFIXES: [&str; 3] =
+    [TIMER_TOPIC_PREFIX, TICK_TOPIC_PREFIX, KEYED_TOPIC_PREFIX];
 /// The topic in which the nodes record the changes of operators.
 pub const AUDIT_TOPIC: &str = "tidings.audit";
 /// The group of a bridge or an outbox has this before its name.
@@ -262,9 +267,17 @@ impl GroupName {
         self.is_named_in(topic, TICK_TOPIC_PREFIX)
     }
 
+    /// The topic with this group's [keyed copies](crate::layout::keyed_copy), such as `tidings.keyed.bidders`.
+    ///
+    /// # Errors
+    /// [`BadName::Length`] if the name leaves no capacity for the prefix.
+    pub fn keyed_topic(&self) -> Result<TopicName, BadName> {
+        TopicName::new(format!("{KEYED_TOPIC_PREFIX}.{self}"))
+    }
+
     /// Whether this is an internal topic of the group.
     pub fn is_own_topic(&self, topic: &TopicName) -> bool {
-        self.is_timer_topic(topic) || self.is_tick_topic(topic)
+        OWN_TOPIC_PREFIXES.iter().any(|prefix| self.is_named_in(topic, prefix))
     }
 
     fn is_named_in(&self, topic: &TopicName, prefix: &str) -> bool {
@@ -306,9 +319,9 @@ impl FormerNames {
     }
 }
 
-/// The name that a topic had while its reader was called `original`. Only timer and tick topics are ever renamed.
+/// The name that a topic had while its reader was called `original`. Only its own topics are ever renamed.
 pub fn topic_before_renames<'a>(topic: &'a str, original: &str) -> Cow<'a, str> {
-    for prefix in [TIMER_TOPIC_PREFIX, TICK_TOPIC_PREFIX] {
+    for prefix in OWN_TOPIC_PREFIXES {
         let group = topic.strip_prefix(prefix).and_then(|rest| rest.strip_prefix('.'));
         if group.is_some_and(|group| group != original) {
             return Cow::Owned(format!("{prefix}.{original}"));
@@ -334,7 +347,7 @@ impl TopicName {
     /// The group whose [own topic](GroupName::is_own_topic) this is.
     pub fn owning_group(&self) -> Option<GroupName> {
         let after = |prefix| self.0.strip_prefix(prefix)?.strip_prefix('.');
-        GroupName::new(after(TIMER_TOPIC_PREFIX).or_else(|| after(TICK_TOPIC_PREFIX))?).ok()
+        GroupName::new(OWN_TOPIC_PREFIXES.into_iter().find_map(after)?).ok()
     }
 
     /// Whether it is the [timer topic](GroupName::timer_topic) of some group.
@@ -345,6 +358,11 @@ impl TopicName {
     /// Whether it is the [tick topic](GroupName::tick_topic) of some group.
     pub fn is_tick_topic(&self) -> bool {
         self.0.strip_prefix(TICK_TOPIC_PREFIX).is_some_and(|rest| rest.starts_with('.'))
+    }
+
+    /// Whether it is the [keyed topic](GroupName::keyed_topic) of some group.
+    pub fn is_keyed_topic(&self) -> bool {
+        self.0.strip_prefix(KEYED_TOPIC_PREFIX).is_some_and(|rest| rest.starts_with('.'))
     }
 
     /// The group of the bridge or the outbox that reports its refusals in this topic: `bridge.shop` for

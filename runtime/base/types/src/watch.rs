@@ -4,6 +4,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -11,6 +12,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::layout::entries::MapEntry;
 use crate::layout::history::{Change, HistoryHead};
+
+/// How long an HTTP request waits for the updates of a key. A stream sends a heartbeat after this time.
+pub const WATCH_WAIT: Duration = Duration::from_secs(5);
 
 /// What a watcher has seen of a key. Its text is `NUMBER-DIGEST-STATE`, or only a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,18 +5,23 @@
 pub mod groups;
 pub(crate) mod known_readers;
 pub mod registrations;
+pub mod stored_times;
 pub mod topics;
 
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use tidings_core::worker_batches::Delivery;
 use tidings_types::cell::CellSettings;
 use tidings_types::id::TopicId;
+use tidings_types::layout::stored_time::StoredTime;
+use tidings_types::offset::TopicOffset;
 use tidings_types::version::ClusterVersion;
 use tokio::sync::watch;
 
 use crate::catalog::groups::GroupTable;
 use crate::catalog::known_readers::KnownReaders;
 use crate::catalog::registrations::SchemaRegistrations;
+use crate::catalog::stored_times::{RecentPages, StoredTimes};
 use crate::catalog::topics::TopicTable;
 
 /// The names and ids of topics and groups.
@@ -30,6 +35,7 @@ pub struct Catalog {
     pub cell: watch::Sender<Option<CellSettings>>,
     /// The cluster version, or 0 until it is known.
     version: AtomicU16,
+    stored_times: RecentPages,
 }
 
 impl Catalog {
@@ -54,15 +60,30 @@ impl Catalog {
         ))
     }
 
-    /// Checks that a handler with `key_by` may run. A cell can have one if it was declared during an upgrade.
+    /// When an event was first stored, in milliseconds since 1970. `None` if that is lost, or a broker stores the event.
     ///
     /// # Errors
-    /// The reason why its events have to wait.
-    pub fn check_key_by(&self) -> Result<(), String> {
-        if self.cell.borrow().is_some() {
-            return Err("a cell cannot run a handler with key_by".to_owned());
+    /// Those of `read_page`, which returns the times from a position on. It is called only if no recent page has the event.
+    pub async fn stored_ms<E, F: Future<Output = Result<StoredTimes, E>>>(
+        &self,
+        delivery: &Delivery,
+        read_page: impl FnOnce(TopicOffset) -> F,
+    ) -> Result<Option<u64>, E> {
+        let &Delivery { topic, offset, epoch, ref event, .. } = delivery;
+        match StoredTime::of(event, || self.topics.name(topic)) {
+            StoredTime::Carried { stored_ms } => return Ok(Some(stored_ms)),
+            StoredTime::InLog if event.origin().is_none() => {}
+            StoredTime::InLog | StoredTime::Unknown => return Ok(None),
         }
-        self.check_upgraded("key_by")
+        if let Some(stored_ms) = self.stored_times.get(epoch, delivery.address()) {
+            return Ok(Some(stored_ms));
+        }
+        let page = read_page(delivery.address()).await?;
+        let stored_ms = page.of(offset);
+        if stored_ms.is_some() {
+            self.stored_times.insert(epoch, topic, page);
+        }
+        Ok(stored_ms)
     }
 
     /// The name by which users know a topic, or its id if the name is unknown.

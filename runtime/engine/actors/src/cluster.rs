@@ -24,6 +24,7 @@ use tidings_types::offset::{GroupEpoch, Offset, TopicOffset};
 use tidings_types::schema::RegisteredSchema;
 use tidings_types::watch::Update;
 
+use crate::catalog::stored_times::StoredTimes;
 use crate::error::{CallError, CommandError};
 
 pub use crate::cluster::cancel::{
@@ -92,8 +93,11 @@ pub trait Cluster: Any + Send + Sync {
         wait: Duration,
     ) -> BoxFuture<'_, Result<Vec<Update>, ReadStateError>>;
 
-    /// When an event was stored, in milliseconds since 1970. For a keyed copy, that is the time of its original.
-    fn stored_ms(&self, event: TopicOffset) -> BoxFuture<'_, Result<u64, ReadStateError>>;
+    /// When this event and some later ones were appended. Handlers use [`Catalog::stored_ms`](crate::catalog::Catalog::stored_ms).
+    fn stored_times(
+        &self,
+        event: TopicOffset,
+    ) -> BoxFuture<'_, Result<StoredTimes, ReadStateError>>;
 
     /// Lets the status show a reader that is too old. An instance tells the leader in the background.
     fn note_old_reader(&self, reader: OldReader);

@@ -62,7 +62,14 @@ pub(crate) enum Action {
 /// Why a channel cannot go on.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub(crate) enum Obstacle {
-    #[error("cell {cell} has sent events of the topic {topic}; add it to cell.topics of this cell")]
+    #[error(
+        "cell {cell} has sent events of the topic {topic}; {}",
+        if topic.is_keyed_topic() {
+            "finish this cell's upgrade, and let the service read the same shared topics in all cells"
+        } else {
+            "add it to cell.topics of this cell"
+        }
+    )]
     NotShared { cell: u16, topic: TopicName },
     #[error("cell {cell} has sent a malformed pack")]
     Malformed { cell: u16 },
@@ -200,7 +207,7 @@ impl Receiver<'_> {
             let mut records = RecordsBuilder::with_capacity(run.section.len());
             for (serial, event) in run.events().ok_or(malformed)? {
                 let is_erased =
-                    self.erased.covers(run.topic.as_str(), event.key(), arrival.stored_ms);
+                    self.erased.covers_event(run.topic.as_str(), &event, arrival.stored_ms);
                 if serial > mark && !is_handled(run, serial) && !is_erased {
                     records.push_with(&event.as_new(), event.check);
                 }

@@ -9,9 +9,10 @@ use std::time::Duration;
 use futures_util::stream::{self, AbortHandle, Abortable, BoxStream, SelectAll};
 use futures_util::{FutureExt, StreamExt};
 use tidings_state_machine::ErasedKeys;
-use tidings_types::cell::{Channel, ChannelCursor};
+use tidings_types::cell::{CellSettings, Channel, ChannelCursor};
 use tidings_types::effect::Refused;
 use tidings_types::layout::cell_command::{CellCommand, Received};
+use tidings_types::name::TopicName;
 use tidings_types::ownership::Role;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -20,7 +21,7 @@ use crate::broker::{BrokerFailure, ChannelReader, StoredMessage};
 use crate::full_topics::FullTopics;
 use crate::host::HostError;
 use crate::link::{CellLink, RETRY_PAUSE};
-use crate::receiver::{Action, Arrival, COMMAND_BYTES, Plan, Receiver};
+use crate::receiver::{Action, Arrival, COMMAND_BYTES, Obstacle, Plan, Receiver};
 use crate::sending::RECORD_INTERVAL;
 use crate::status::Part;
 use crate::view::{Layout, Progress};
@@ -157,6 +158,13 @@ pub(crate) async fn run(link: &CellLink, part: Part, outputs: Outputs) {
             sleep(RETRY_PAUSE).await;
         }
     }
+}
+
+/// Shares the keyed topic of a service that is deployed in another cell first, so that its copies hold up no other
+/// events. They wait in that topic for the service.
+async fn share(link: &CellLink, topic: &TopicName) -> Result<(), HostError> {
+    let settings = CellSettings { cell: link.cell, topics: [topic.clone()].into() };
+    link.run(CellCommand::Join { settings, seed: 0 }).await.map(drop)
 }
 
 /// Reads a channel from an offset on, and opens it again after each failure.
@@ -387,6 +395,13 @@ impl Receiving<'_> {
             Receiver { layout: &self.layout, erased: &self.erased, cursors: &self.cursors };
         let Plan { n_arrivals, mut received, is_urgent, n_events, actions, obstacle } =
             receiver.plan(&self.arrivals);
+        if let Some(Obstacle::NotShared { topic, .. }) = &obstacle
+            && topic.is_keyed_topic()
+            && share(self.link, topic).await.is_ok()
+        {
+            self.reload().await;
+            return true;
+        }
         self.failure = obstacle.map(|it| it.to_string());
         let is_due = self.record_at.is_some_and(|at| at <= Instant::now());
         if is_urgent || is_due || self.delivered_notes.len() >= CONFIRMATIONS_MAX {

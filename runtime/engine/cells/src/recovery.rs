@@ -155,7 +155,7 @@ async fn find_gone_causes(
                     for run in &pack.runs {
                         for (_, event) in run.events().unwrap_or_default() {
                             let cause = causes.get(&cause_hash(event.id())).copied();
-                            if erased.covers(run.topic.as_str(), event.key(), stored_ms) {
+                            if erased.covers_event(run.topic.as_str(), &event, stored_ms) {
                                 gone.extend(cause);
                             } else {
                                 unmoved.extend(cause);

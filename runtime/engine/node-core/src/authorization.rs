@@ -293,9 +293,9 @@ impl<'a> Principal<'a> {
         Err(Forbidden::Publish { credential: self.credential.clone(), topic: topic.clone() }.into())
     }
 
-    /// Whether this is the timer topic of a group that the instance may run. Keyed copies to it need no permission.
+    /// Whether this is the keyed topic of a group that the instance may run. Keyed copies to it need no permission.
     fn may_copy_to(&self, topic: TopicId) -> bool {
-        let name = self.state.topic_name(topic).filter(|name| name.is_timer_topic());
+        let name = self.state.topic_name(topic).filter(|name| name.is_keyed_topic());
         let group = name.and_then(|name| self.state.groups().stateful(&name.owning_group()?));
         group.is_some_and(|group| self.check_membership(group).is_ok())
     }

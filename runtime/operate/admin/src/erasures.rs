@@ -1,6 +1,7 @@
 //! Erasures: removes all data of some keys, and tells how far the nodes have wiped it from their files.
 
 // In reading order; each module uses only the modules above it.
+mod keyed_copies;
 mod selection;
 
 mod tally;

@@ -116,6 +116,12 @@ pub enum EraseError {
          --service {service} (over HTTP, add it to `services`)"
     )]
     KeyedCopies { service: String },
+    /// A service may have keyed copies of the selected topics that cannot be told from others.
+    #[error(
+        "nothing was erased, because the copies for key_by in {service} can only be erased together with {topic}; add \
+         --topic {topic} (over HTTP, add it to `topics`)"
+    )]
+    OtherCopies { service: String, topic: String },
 }
 
 impl EraseError {
@@ -126,6 +132,7 @@ impl EraseError {
             | Self::BadKey { .. }
             | Self::EmptyList { .. }
             | Self::KeyedCopies { .. }
+            | Self::OtherCopies { .. }
             | Self::NoScope { .. } => RetryClass::Never,
             Self::Unhandled { .. } | Self::Busy { .. } | Self::Cells { .. } => {
                 RetryClass::SameRequest
@@ -289,6 +296,13 @@ pub enum SeekError {
          `tidings state set --help`"
     )]
     HandlesOwnEvents { group: String },
+    /// A reset would have to make keyed copies again that other cells have counted.
+    #[error(
+        "service {group} uses key_by in a cell, so only a reset that emits nothing again is possible: the other cells \
+         would count its events twice; if that is rejected too, rebuild the state under a new service name, or repair \
+         individual keys: `tidings state set --help`"
+    )]
+    SharesCopies { group: String },
     /// A reset can neither repeat the emitted events nor leave them out.
     #[error(
         "service {group} cannot be reset: it must not emit again, because it handles its own events, and it cannot \
@@ -364,6 +378,7 @@ impl SeekError {
             Self::HandlersRunning { .. } => RetryClass::SameRequest,
             Self::AppliesTwice { .. }
             | Self::HandlesOwnEvents { .. }
+            | Self::SharesCopies { .. }
             | Self::CannotBeReset { .. }
             | Self::Asks { .. }
             | Self::HandledEventsForgotten { .. }

@@ -10,7 +10,7 @@ use tidings_node::handle::reports::Scope;
 use tidings_node::storage::reader::EventReader;
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::CommandReply;
-use tidings_types::filter::is_timer_topic_type;
+use tidings_types::filter::is_internal_type;
 use tidings_types::id::TopicId;
 use tidings_types::layout::command::Command;
 use tidings_types::name::{CredentialName, TopicName, service_of};
@@ -65,7 +65,7 @@ impl Schemas<'_> {
                 .iter()
                 .flat_map(|it| &it.types)
                 .chain(types.schemas.iter().map(|it| &it.event_type));
-            let names: BTreeSet<_> = names.filter(|name| !is_timer_topic_type(name)).collect();
+            let names: BTreeSet<_> = names.filter(|name| !is_internal_type(name)).collect();
             let owners = types.schemas.iter().filter(|it| it.owner.is_publisher());
             let mut publishers: BTreeSet<_> = owners.map(|it| it.owner.name().to_owned()).collect();
             publishers.extend(view.publishers(&topic));

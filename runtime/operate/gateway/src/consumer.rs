@@ -27,6 +27,7 @@ use tidings_types::cron::{DeclaredSchedules, ScheduleRefused, Timing, ZONE_DEFAU
 use tidings_types::effect::Refused;
 use tidings_types::event::{KEYED_TYPE_PREFIX, is_keyed_type, is_word};
 use tidings_types::filter::ANY_TYPE;
+use tidings_types::filter::is_internal_type;
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::{
@@ -287,8 +288,8 @@ fn handler(body: &HandlerRequest, default: HandlerPolicy) -> Result<PlannedHandl
     if body.schedule.is_some() && (body.topic.is_some() || body.kind.is_some()) {
         return Err(wrong("a schedule handler cannot have a topic or a type"));
     }
-    let is_fired = body.kind.as_deref().is_some_and(Plan::is_fired);
-    if body.schedule.is_none() && body.topic.is_none() != is_fired {
+    let is_internal = body.kind.as_deref().is_some_and(is_internal_type);
+    if body.schedule.is_none() && body.topic.is_none() != is_internal {
         return Err(wrong(format!(
             "each handler needs a topic, except the handlers for {TIMER_TYPE}, {WORKFLOW_TIMER_TYPE}, \
              {KEYED_TYPE_PREFIX}TYPE and {ANSWERS_TYPE_PREFIX}TYPE"

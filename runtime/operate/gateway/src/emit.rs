@@ -145,7 +145,8 @@ impl Emitted {
             pushed.map_err(|it| call.blame(it, &format!("dead letter {number}")))?;
         }
         if let Some(key) = &ack.copy_to_key {
-            emitted.copy_to_key(key, call).map_err(|problem| call.blame(problem, "copy_to_key"))?;
+            let copied = emitted.copy_to_key(key, call).await;
+            copied.map_err(|problem| call.blame(problem, "copy_to_key"))?;
         }
         // A request keeps its place among the emitted events, because both can have the same key.
         let place = |ask: &AskRequest| ask.n_emitted_before.unwrap_or(ack.emit.len());
@@ -296,18 +297,19 @@ impl Emitted {
         self.check_size(call)
     }
 
-    fn copy_to_key(&mut self, key: &str, call: HandlerCall<'_>) -> Result<(), Problem> {
+    async fn copy_to_key(&mut self, key: &str, call: HandlerCall<'_>) -> Result<(), Problem> {
         let invalid = |detail: String| Problem::new(error_codes::BAD_EVENT, detail);
-        let Some(topic) = call.timer_topic() else {
-            return Err(invalid(
-                "copy_to_key needs a stateful service, and cannot be in a reaction".to_owned(),
-            ));
-        };
+        if call.is_reaction() {
+            return Err(invalid("copy_to_key cannot be in a reaction".to_owned()));
+        }
+        let catalog = call.node.catalog();
+        let topic = keyed_copy::topic_of(&call.consumer.group, catalog).map_err(invalid)?;
+        let original = &call.cause.delivery;
+        let stored_ms =
+            catalog.stored_ms(original, |event| call.node.cluster().stored_times(event)).await?;
         let ids = self.ids.get_or_insert_with(|| call.derived_ids());
-        self.keyed_copy = Some(
-            keyed_copy::section(&call.cause.delivery, key, call.group(), topic, ids)
-                .map_err(invalid)?,
-        );
+        let section = keyed_copy::section(original, stored_ms, key, call.group(), topic, ids);
+        self.keyed_copy = Some(section.map_err(invalid)?);
         self.check_size(call)
     }
 

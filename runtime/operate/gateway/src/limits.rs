@@ -64,8 +64,6 @@ pub const REPLY_WAIT_MS_DEFAULT: u64 = 5_000;
 /// Requests of credentials that wait for a reply. They leave connections for the leases that produce the replies.
 pub const WAITING_REQUESTS_MAX: usize = CONNECTIONS_MAX / 4 * 3;
 
-/// How long a request waits for the updates of a key. A stream sends a heartbeat after this time.
-pub const WATCH_WAIT: Duration = Duration::from_secs(5);
 /// How long a stream waits for the memory of a large update. By then, the clients that read nothing are disconnected.
 pub const WATCH_MEMORY_WAIT: Duration = WRITE_TIMEOUT;
 

@@ -220,6 +220,7 @@ impl From<&SeekError> for Problem {
             SeekError::HandlersRunning { .. } => error_codes::NOT_PROPOSED,
             SeekError::AppliesTwice { .. }
             | SeekError::HandlesOwnEvents { .. }
+            | SeekError::SharesCopies { .. }
             | SeekError::CannotBeReset { .. }
             | SeekError::Asks { .. }
             | SeekError::HandledEventsForgotten { .. }
@@ -282,9 +283,9 @@ impl From<&EraseError> for Problem {
             EraseError::KeyCount { .. }
             | EraseError::BadKey { .. }
             | EraseError::EmptyList { .. } => error_codes::WRONG_SHAPE,
-            EraseError::NoScope { .. } | EraseError::KeyedCopies { .. } => {
-                error_codes::COMMAND_REFUSED
-            }
+            EraseError::NoScope { .. }
+            | EraseError::KeyedCopies { .. }
+            | EraseError::OtherCopies { .. } => error_codes::COMMAND_REFUSED,
             EraseError::Unhandled { .. } => error_codes::UNHANDLED_EVENTS,
             EraseError::Busy { .. } => error_codes::TOO_MANY_REQUESTS,
             EraseError::Interrupted { .. } => error_codes::ERASURE_INTERRUPTED,

@@ -161,7 +161,13 @@ impl ErasedPlan {
             cancellable: cancellable.flat_map(PlannedHandler::types).filter_map(filter).collect(),
             workflows: self.workflows.iter().flat_map(PlannedWorkflow::declared).collect(),
         }
-        .with_state_version(self.handlers.iter().find_map(PlannedHandler::state_version))
+        .with_state_version(self.state_version())
+    }
+
+    /// The newest state that it can read. Workflows alone read no state, so any version suits them.
+    fn state_version(&self) -> Option<u32> {
+        let of_handlers = self.handlers.iter().find_map(PlannedHandler::state_version);
+        of_handlers.or_else(|| self.is_stateful().then_some(u32::MAX))
     }
 
     /// The handler that takes a type from a topic, with its index.

@@ -178,7 +178,7 @@ pub trait HandlerExt<A>: Sized {
     /// ```
     ///
     /// Each event counts exactly once. It takes one more commit, because the service first stores a copy under the new
-    /// key. Such a handler cannot reply, and its service does not start in a cell.
+    /// key. Such a handler cannot reply.
     fn key_by<E: Event, K: Display>(
         self,
         key: impl Fn(&E) -> Option<K> + Send + Sync + 'static,

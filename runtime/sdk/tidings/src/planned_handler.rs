@@ -10,7 +10,7 @@ use tidings_types::cron::{Timing, ZONE_DEFAULT, tick_type};
 use tidings_types::event::{keyed_type, original_type};
 use tidings_types::filter::ANY_TYPE;
 use tidings_types::layout::emitted_dead_letter::is_emitted_dead_letter;
-use tidings_types::name::TIMER_TOPIC_PREFIX;
+use tidings_types::name::{KEYED_TOPIC_PREFIX, TIMER_TOPIC_PREFIX};
 use tidings_types::timer::{EXPIRY_TYPE, FiredTimer};
 
 use crate::batch::{Batch, BatchCx};
@@ -103,7 +103,7 @@ impl PlannedHandler {
         }
         // Wire names are static, and a plan is built once for each start of a node.
         let of_copies = |version: &EventType| {
-            EventType::built_in::<KeyFunction>(TIMER_TOPIC_PREFIX, keyed_type(version.name).leak())
+            EventType::built_in::<KeyFunction>(KEYED_TOPIC_PREFIX, keyed_type(version.name).leak())
         };
         let copies = self.versions.iter().map(of_copies).collect();
         let originals = mem::replace(&mut self.versions, copies);

@@ -9,10 +9,10 @@ use crate::handler::KeyFunction;
 use crate::worker_context::WorkerContext;
 
 /// Handles one event.
-pub(crate) fn handle(
+pub(crate) async fn handle(
     key_of: &KeyFunction,
     worker_context: &mut WorkerContext,
-    events: &WorkerEvents,
+    events: &mut WorkerEvents,
     delivery: &Delivery,
 ) -> DeliveryResult {
     let key = match key_of.call(&delivery.event) {
@@ -20,8 +20,10 @@ pub(crate) fn handle(
         Err(error) => return worker_context.undecodable(delivery, &error, events),
     };
     let running = worker_context.started(delivery, events);
-    let result =
-        key.map_or(Ok(DeliveryResult::Done), |key| copy(&key, worker_context, events, delivery));
+    let result = match key {
+        Some(key) => copy(&key, worker_context, events, delivery).await,
+        None => Ok(DeliveryResult::Done),
+    };
     let result = result.unwrap_or_else(|failure| worker_context.failed(delivery, &failure, events));
     if let Some(running) = running {
         running.end(&result);
@@ -29,21 +31,25 @@ pub(crate) fn handle(
     result
 }
 
-fn copy(
+async fn copy(
     key: &str,
     worker_context: &mut WorkerContext,
-    events: &WorkerEvents,
+    events: &mut WorkerEvents,
     delivery: &Delivery,
 ) -> Handled<DeliveryResult> {
+    if key.is_empty() {
+        return Err(Failure::fatal("key_by returned an empty key; return None to skip an event"));
+    }
     let topic = worker_context.topic(delivery.topic, events);
     let context = &worker_context.context;
-    let catalog = context.publisher().handle.catalog();
-    catalog.check_key_by().map_err(Failure::unavailable)?;
-    let timer_topic =
-        context.group.timer_topic().ok().and_then(|name| catalog.topics.readable_id(&name));
-    let timer_topic = timer_topic
-        .ok_or_else(|| Failure::unavailable("the service's timer topic is not known yet"))?;
+    let process = &context.publisher().handle;
+    let keyed_topic =
+        keyed_copy::topic_of(&context.group, process.catalog()).map_err(Failure::unavailable)?;
+    let stored_ms =
+        process.catalog().stored_ms(delivery, |event| process.cluster().stored_times(event));
+    let stored_ms = stored_ms.await.map_err(Failure::unavailable)?;
     let mut ids = DerivedIds::new(context.original_name(), &topic, &delivery.event);
-    let section = keyed_copy::section(delivery, key, context.service(), timer_topic, &mut ids);
+    let section =
+        keyed_copy::section(delivery, stored_ms, key, context.service(), keyed_topic, &mut ids);
     Ok(DeliveryResult::DoneEmitting(vec![section.map_err(Failure::unstorable)?]))
 }

@@ -14,7 +14,9 @@ use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::{
     DELIVERY_EVENTS_MAX, GROUP_TYPES_MAX, GROUP_WORKERS_MAX, ID_BYTES_MAX, SERVICE_TASKS_MAX,
 };
-use tidings_types::name::{BadName, GroupName, TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX, TopicName};
+use tidings_types::name::{
+    BadName, GroupName, KEYED_TOPIC_PREFIX, OWN_TOPIC_PREFIXES, TIMER_TOPIC_PREFIX, TopicName,
+};
 use tidings_types::retry::RetryClass;
 use tidings_types::schema::{RegisteredSchema, SchemaOwner};
 
@@ -625,10 +627,9 @@ fn topics_of(plan: &ErasedPlan) -> Result<Vec<TopicName>, PlanError> {
         if namesakes.any(|it| it.topic == version.topic || it.id != version.id) {
             return Err(PlanError::Twice { service, event_type: version.name });
         }
-        let name = parse(version.topic)?.name().filter(|it| {
-            ![TIMER_TOPIC_PREFIX, TICK_TOPIC_PREFIX].contains(&version.topic)
-                && !topics.contains(it)
-        });
+        let name = parse(version.topic)?
+            .name()
+            .filter(|it| !OWN_TOPIC_PREFIXES.contains(&version.topic) && !topics.contains(it));
         topics.extend(name);
     }
     for &(topic, _) in &plan.ignored_in {
@@ -643,6 +644,7 @@ fn pausing_topics(plan: &ErasedPlan, service: &GroupName) -> Vec<TopicName> {
     let pausing = plan.handlers.iter().filter(|planned| pauses(&planned.policy));
     let topic = |(topic, _): (&str, &str)| match topic {
         TIMER_TOPIC_PREFIX => service.timer_topic(),
+        KEYED_TOPIC_PREFIX => service.keyed_topic(),
         _ => TopicName::new(topic),
     };
     pausing.flat_map(PlannedHandler::types).flat_map(topic).collect()

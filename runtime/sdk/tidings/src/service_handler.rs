@@ -179,7 +179,7 @@ async fn run_same_type(
                 run_stateful::handle(service, handler, worker_context, events, delivery).await
             }
             ErasedSingle::KeyBy(key_of) => {
-                run_key_by::handle(key_of, worker_context, events, &delivery)
+                run_key_by::handle(key_of, worker_context, events, &delivery).await
             }
             ErasedSingle::Expiry => run_stateful::expire(worker_context, events, &delivery),
         };

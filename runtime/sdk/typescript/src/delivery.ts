@@ -228,6 +228,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   }
 
   async storedAt(): Promise<Date> {
+    if (this.event.stored_ms !== undefined) return new Date(this.event.stored_ms);
     const path = route`/v1/services/${this.service}/stored-time?event=${this.topic}@${this.offset}`;
     this.#storedTime ??= this.reader.read({ method: "GET", path }, NOT_FOUND);
     return new Date((await this.#storedTime).stored_ms);

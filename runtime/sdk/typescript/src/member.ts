@@ -10,7 +10,7 @@ import type { Request } from "./link.js";
 import type { Logger } from "./log.js";
 import { Permits } from "./permits.js";
 import { LEASE_EVENTS_MAX, type Plan, tickType } from "./plan.js";
-import type { Grant, LeaseRequest } from "./protocol.js";
+import { type Grant, KEYED_PREFIX, type LeaseRequest } from "./protocol.js";
 import type { ReadModels } from "./read-models.js";
 import type { Registry } from "./registry.js";
 import { Reporter } from "./reporter.js";
@@ -168,10 +168,11 @@ export class Member implements RunHost, Subscriber {
     this.journal = journal;
     const { broadcast, from, handlers } = this.#declared;
     if (broadcast && from !== "latest") journal?.addReplay(this.service);
-    for (const { topic = `tidings.timers.${this.service}`, type = "*", schedule } of handlers) {
+    for (const { topic, type = "*", schedule } of handlers) {
+      const ownPrefix = type.startsWith(KEYED_PREFIX) ? KEYED_PREFIX : "tidings.timers.";
       if (schedule)
         journal?.addHandler(this.service, `tidings.schedules.${this.service}`, tickType(schedule));
-      else journal?.addHandler(this.service, topic, type);
+      else journal?.addHandler(this.service, topic ?? ownPrefix + this.service, type);
     }
     const opened = this.supervisor.openResources().then(() => {
       this.#isOpening = false;

@@ -205,12 +205,12 @@ export class Plan {
       // An early signal that has expired is redriven in this topic.
       if (!isReserved(type))
         return [...(this.#typed.get(type)?.values() ?? [])].find(({ role }) => role);
-      if (type.startsWith(KEYED_PREFIX)) return this.#copies.get(type);
       if (activation) return this.#wakeHandler;
       return type.startsWith(ANSWERS_PREFIX)
         ? this.answersTo(type.slice(ANSWERS_PREFIX.length))
         : this.timer((data as TimerData).name);
     }
+    if (topic.startsWith(KEYED_PREFIX)) return this.#copies.get(type);
     if (topic.startsWith("tidings.schedules.")) return this.#schedules.get(type);
     return firstMatch(this.#typed.get(type), topic) ?? firstMatch(this.#catchAlls, topic);
   }

@@ -52,7 +52,7 @@ type With<T, Field extends keyof T> = Omit<T, Field> & {
 export const TIMER_TYPE = "tidings.timer.v1";
 /** With the type of the first request of an ask, it is the type of the event with the answers. */
 export const ANSWERS_PREFIX = "tidings.answers.";
-/** With the type of an event, it is the type of that event's copy under the key from `keyBy`. */
+/** Before an event's type, it names that event's copy for `keyBy`. Before a service's name, it names the copies' topic. */
 export const KEYED_PREFIX = "tidings.keyed.";
 /** The most entries, changes or keys in one page. */
 export const PAGE_ITEMS_MAX = 1_000;

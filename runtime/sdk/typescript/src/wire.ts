@@ -302,6 +302,7 @@ export interface components {
             partition?: number | undefined;
             run?: number | undefined;
             state?: components["schemas"]["LeasedState"] | undefined;
+            stored_ms?: number | undefined;
             ticket?: string | undefined;
             time: string;
             token: string;

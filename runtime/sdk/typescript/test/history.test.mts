@@ -190,6 +190,17 @@ suite("the stored time", () => {
     assert.ok(+later - +times[0]! >= 3_599_000);
   });
 
+  test("needs no request if it has come with the event", async (t) => {
+    const scripted = await ScriptedNode.listen(t);
+    const times: number[] = [];
+    scripted.start(
+      service("counter").on(Add.withoutReply(), async (_, cx) => times.push(+(await cx.storedAt()))),
+    );
+    scripted.grant({ ...add("a", 1), stored_ms: 9 });
+    assert.deepEqual(await scripted.settled(), ["ack"]);
+    assert.deepEqual(times, [9]);
+  });
+
   test("is read once, and a failed read uses no attempt even if it is caught", async (t) => {
     const scripted = await ScriptedNode.listen(t);
     const paths: string[] = [];

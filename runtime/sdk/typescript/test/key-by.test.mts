@@ -73,7 +73,7 @@ test("the original only names the new key, whatever its own key and state are", 
   node.grantApart(
     add2({ key: "bridged", state: { version: 9, value: "unreadable" } }),
     add("b", 0),
-    add2({ topic: "tidings.timers.totals", type: "tidings.keyed.add.v1", key: "2" }),
+    add2({ topic: "tidings.keyed.totals", type: "tidings.keyed.add.v1", key: "2" }),
   );
   assert.deepEqual(await node.settled(), ["ack", "ack", "ack"]);
   assert.deepEqual(

@@ -16,6 +16,7 @@ pub(crate) mod duplicates;
 pub(crate) mod erasures;
 pub(crate) mod groups;
 pub(crate) mod keyed_state;
+pub(crate) mod keyed_topics;
 pub(crate) mod losses;
 pub(crate) mod moves;
 pub(crate) mod passed_over;
@@ -30,15 +31,15 @@ pub(crate) mod steps;
 pub(crate) mod subscriptions;
 pub(crate) mod topics;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::disk_quota::DiskQuotas;
-use tidings_types::id::{GroupId, Incarnation, NodeId};
+use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::memory_scale::MemoryScale;
 use tidings_types::name::GroupName;
-use tidings_types::offset::{GroupEpoch, LogIndex};
+use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 use tidings_types::version::ClusterVersion;
 
 use crate::state::access::table::{Credentials, Instance};
@@ -127,6 +128,10 @@ pub(crate) struct AddedTables {
     pub(crate) unreceived: BTreeMap<GroupId, UnreceivedSignals>,
     /// The highest epoch of a group that has given up its name. New groups start above it, so that a name's fencing tokens never fall.
     pub(crate) removed_epoch: Option<GroupEpoch>,
+    /// For a keyed topic, the offset below which its copies were deleted on purpose, because a replay makes new ones.
+    pub(crate) replaced_copies: BTreeMap<TopicId, Offset>,
+    /// The shared keyed topics whose services were removed. A shared topic itself stays for good.
+    pub(crate) abandoned_copies: BTreeSet<TopicId>,
 }
 
 impl StateMachine {

@@ -93,7 +93,7 @@ pub struct Translation {
 impl Catalog {
     /// Whether a topic is shared, and not that of a group's timers or ticks.
     pub fn is_shared(&self, topic: TopicId) -> bool {
-        self.topics.get(&topic).is_some_and(|name| !name.is_internal())
+        self.topics.get(&topic).is_some_and(|name| !name.is_internal() || name.is_keyed_topic())
     }
 
     /// The ids that the topics and the groups of this catalog have in `other`, which is that of the cell `cell`.
@@ -254,10 +254,4 @@ pub enum MoveRefused {
          {service}` for the move"
     )]
     Renamed { cell: u16, service: GroupName },
-    /// It refuses the start of a service.
-    #[error(
-        "the service {service} has a handler with key_by, which a cell cannot run, because the new key may belong to \
-         another cell; let the handler emit an event with that key to a shared topic instead"
-    )]
-    KeyedCopies { service: GroupName },
 }

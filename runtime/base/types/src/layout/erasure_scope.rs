@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::complete_ask::HashedKey;
 use super::key_digest::KeyDigest;
-use super::keyed_copy::CopiedFrom;
+use super::keyed_copy::original_key;
 use super::records::Event;
 use crate::id::TopicId;
 
@@ -50,10 +50,8 @@ impl ErasureScope {
     pub fn contains(&self, topic: TopicId, event: &Event) -> bool {
         let has_key =
             self.has_key_hash(event.key_hash) && self.keys.contains(&KeyDigest::of(event.key()));
-        let has_original = |original: CopiedFrom| {
-            self.keys.contains(&original.key) && self.has_topic(original.position.topic)
-        };
-        (has_key || CopiedFrom::of(event).is_some_and(has_original)) && self.has_topic(topic)
+        (has_key || original_key(event).is_some_and(|key| self.keys.contains(&key)))
+            && self.has_topic(topic)
     }
 
     /// The bytes that its erasure takes of [`ALL_ERASURES_BYTES_MAX`](crate::erasure::ALL_ERASURES_BYTES_MAX).

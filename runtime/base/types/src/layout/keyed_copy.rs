@@ -1,50 +1,28 @@
 //! A keyed copy: an event under the key that a handler has chosen for it with `key_by`.
 //!
-//! A service acks the original together with the copy, which it appends to its own timer topic. So the copy exists
-//! once, needs no permission, and is replayed by a reset as fired timers are.
+//! A service acks the original together with the copy, which it appends to its own
+//! [keyed topic](crate::name::GroupName::keyed_topic). So the copy exists once, needs no permission, and is replayed by a
+//! reset. Cells share that topic, so the copy reaches the owner of its new key.
 //!
-//! The copy has the original's type behind a [prefix](crate::event::KEYED_TYPE_PREFIX), and names the original in
-//! the header [`COPIED_FROM`]:
-//!
-//! ```text
-//!   topic id · "-" · offset · "-" · digest of the original's key, all in hex
-//! ```
-
-use std::fmt;
+//! The copy has the original's type behind a [prefix](crate::event::KEYED_TYPE_PREFIX), and carries its
+//! [stored time](super::stored_time).
 
 use super::key_digest::KeyDigest;
 use super::records::Event;
 use crate::event::is_keyed_type;
-use crate::id::TopicId;
-use crate::offset::{Offset, TopicOffset};
 
-/// The header with a [`CopiedFrom`].
+/// The header with the digest of the original's key, in hex.
 pub const COPIED_FROM: &str = "tidings-copied-from";
 
-/// The original of a keyed copy. An erasure of that event's key erases the copy too.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CopiedFrom {
-    pub position: TopicOffset,
-    pub key: KeyDigest,
+/// The value of [`COPIED_FROM`] for the copy of an event with this key.
+pub fn copied_from(key: &[u8]) -> String {
+    format!("{:x}", u128::from(KeyDigest::of(key)))
 }
 
-impl CopiedFrom {
-    /// `None` unless the event is a keyed copy.
-    pub fn of(event: &Event) -> Option<Self> {
-        if !is_keyed_type(event.kind()) {
-            return None;
-        }
-        let mut parts = event.header(COPIED_FROM)?.split('-');
-        let topic = TopicId::new(u32::from_str_radix(parts.next()?, 16).ok()?);
-        let offset = Offset::new(u64::from_str_radix(parts.next()?, 16).ok()?);
-        let key = u128::from_str_radix(parts.next()?, 16).ok()?.into();
-        Some(Self { position: TopicOffset { topic, offset }, key })
+/// The key of a keyed copy's original, whose erasure erases the copy too. `None` for any other event.
+pub fn original_key(event: &Event) -> Option<KeyDigest> {
+    if !is_keyed_type(event.kind()) {
+        return None;
     }
-}
-
-impl fmt::Display for CopiedFrom {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let TopicOffset { topic, offset } = self.position;
-        write!(f, "{:x}-{:x}-{:x}", topic.get(), offset.get(), u128::from(self.key))
-    }
+    u128::from_str_radix(event.header(COPIED_FROM)?, 16).ok().map(KeyDigest::from)
 }

@@ -94,9 +94,22 @@ pub fn row_hash(row: &[u8]) -> u64 {
     }
 }
 
-/// [`Row::version`] of an encoded row, without parsing it; 0 if the key has no row.
-pub fn state_version(row: &[u8]) -> u32 {
-    row.first_chunk().copied().map_or(0, u32::from_le_bytes)
+/// What a process must know to read a row. The default is that of a key without a row.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RowFormat {
+    /// See [`Row::version`].
+    pub state_version: u32,
+    pub has_history: bool,
+}
+
+impl RowFormat {
+    /// The format of an encoded row, without parsing it.
+    pub fn of(row: &[u8]) -> Self {
+        Self {
+            state_version: row.first_chunk().copied().map_or(0, u32::from_le_bytes),
+            has_history: AroundMaps::of(row).is_some_and(|around| around.has_history),
+        }
+    }
 }
 
 /// Whether an encoded row has a [revision](Row::revision).

@@ -181,7 +181,9 @@ pub enum ReadStateError {
         reason: String,
     },
     /// The change was trimmed or deleted, or has not happened yet.
-    #[error("the key's history has no change {number}")]
+    #[error(
+        "the key's history has no change {number}; `tidings state history` shows the numbers that it has"
+    )]
     NoSuchChange {
         /// The number that was asked for.
         number: u64,

@@ -24,13 +24,16 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::Catalog;
+use crate::catalog::stored_times::StoredTimes;
 use crate::cluster::{
     BoxFuture, CancelError, CancelRequest, CancelScheduled, Cancelled, Cluster, Goal,
     GroupPosition, NewSchema, OldReader, ReadStateError, RunLookupError, RunQuery,
     STORE_QUERY_BYTES_MAX, StoreQuery, StoreReading, Wait, WaitEnd, WatchQuery,
 };
 use crate::error::{CallError, CommandError};
-use crate::instance::rpcs::{DescribeCluster, Position, ServedElsewhere, StoredTime, call, send};
+use crate::instance::rpcs::{
+    DescribeCluster, Position, ReadStoredTimes, ServedElsewhere, call, send,
+};
 use crate::messages::pubsub_client::{PubSubClient, RETRY_INTERVAL};
 use crate::messages::rpc::Rpc;
 
@@ -196,9 +199,14 @@ impl Cluster for LeaderView {
         })
     }
 
-    fn stored_ms(&self, event: TopicOffset) -> BoxFuture<'_, Result<u64, ReadStateError>> {
+    fn stored_times(
+        &self,
+        event: TopicOffset,
+    ) -> BoxFuture<'_, Result<StoredTimes, ReadStateError>> {
         Box::pin(async move {
-            call(&self.pubsub, &StoredTime(event)).await.map_err(|_| ReadStateError::no_leader())?
+            call(&self.pubsub, &ReadStoredTimes(event))
+                .await
+                .map_err(|_| ReadStateError::no_leader())?
         })
     }
 

@@ -15,6 +15,7 @@ use tidings_types::offset::TopicOffset;
 use tidings_types::version::ClusterVersion;
 use tokio::time::{Instant, sleep};
 
+use crate::catalog::stored_times::StoredTimes;
 use crate::catalog::topics::VisibleTopic;
 use crate::cluster::{
     CancelError, CancelRequest, CancelScheduled, Cancelled, GroupPosition, NewSchema, OldReader,
@@ -57,10 +58,10 @@ rpc!(DescribeCluster, "describe_cluster", ClusterView);
 pub struct Position(pub GroupName);
 rpc!(Position, "position", Option<GroupPosition>);
 
-/// See [`Cluster::stored_ms`](crate::cluster::Cluster::stored_ms). Since cluster version 2.
+/// See [`Cluster::stored_times`](crate::cluster::Cluster::stored_times). Since cluster version 2.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct StoredTime(pub TopicOffset);
-rpc!(StoredTime, "stored_time", Result<u64, ReadStateError>);
+pub struct ReadStoredTimes(pub TopicOffset);
+rpc!(ReadStoredTimes, "read_stored_times", Result<StoredTimes, ReadStateError>);
 
 /// Selects the groups whose handlers also run in another process.
 #[derive(Debug, Serialize, Deserialize)]

@@ -49,7 +49,13 @@ impl Erased {
             }
             Record::Ask(ask) => self.has_state(ask.group, key),
             Record::Steps { event, .. } => self.has_event(event.topic, key),
-            Record::Event(moved) => self.has_event(moved.position.topic, key),
+            Record::Event(MovedEvent { position, event, .. }) => {
+                let name = self.catalog.topics.get(&position.topic);
+                self.has_event(position.topic, key)
+                    || name.is_some_and(|name| {
+                        self.keys.covers_event(name.as_str(), event, self.began_ms)
+                    })
+            }
             Record::Schedule { .. } | Record::Partition { .. } | Record::Acquire => false,
         }
     }

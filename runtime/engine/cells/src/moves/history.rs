@@ -14,11 +14,13 @@ use tidings_types::cell::moves::Catalog;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::id::{TopicId, TypeHash};
 use tidings_types::layout::records::Event;
+use tidings_types::layout::stored_time::{StoredTime, with_stored_time};
 use tidings_types::layout::transfer::{BATCH_BYTES, Fate, MovedEvent, TakenEvent};
 use tidings_types::limits::DUPLICATE_WINDOW;
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::ownership::Ownership;
 use tidings_types::seam::millis;
+use tidings_types::version::ClusterVersion;
 
 use crate::answer_rows::load_answers;
 use crate::host::HostError;
@@ -29,8 +31,8 @@ use crate::scan::LogScan;
 const WAITING_MAX: usize = 4_000_000;
 /// The most events about which one query asks.
 const QUERY_EVENTS_MAX: usize = 2_048;
-/// What an event takes in a command besides its own bytes.
-const EVENT_OVERHEAD_BYTES: usize = 48;
+/// What an event takes in a command besides its own bytes, with the header for its stored time.
+const EVENT_OVERHEAD_BYTES: usize = 88;
 
 /// An event of a moving partition, without its content.
 #[derive(Clone, Copy)]
@@ -118,6 +120,8 @@ impl History {
             shared.topics.keys().map(start_of).collect::<BTreeMap<_, _>>()
         });
         let scan = LogScan::new(&starts.await?);
+        let version = link.read(StateMachine::version).await?;
+        let departure = Departure { catalog: Arc::clone(&catalog), version };
         Ok(Self {
             catalog,
             partitions,
@@ -127,7 +131,7 @@ impl History {
             has_scanned_all: false,
             unsorted: VecDeque::new(),
             waiting: Waiting::default(),
-            reader: EventReader::default(),
+            reader: EventReader { departure, last_reads: BTreeMap::new() },
         })
     }
 
@@ -226,7 +230,12 @@ impl History {
                     && !self.taken.contains(&position)
                 {
                     spots.push(Spot::new(scanned.place, position, &event));
-                    events.push(as_moved(event, scanned.stored_ms, wall_ms));
+                    events.push(self.reader.departure.prepare(
+                        scanned.topic,
+                        event,
+                        scanned.stored_ms,
+                        wall_ms,
+                    ));
                 }
             }
         }
@@ -274,12 +283,28 @@ fn statuses(state: &StateMachine, spots: &[Spot]) -> Vec<Status> {
     spots.iter().map(status).collect()
 }
 
-/// An event whose id the other cell remembers only if this cell does. The id of a request counts while the request is kept.
-fn as_moved(mut event: Event, stored_ms: u64, wall_ms: u64) -> Event {
-    if !is_recent(stored_ms, wall_ms) && event.reply_address().is_none() {
-        event.check = DuplicateCheck::Off;
+/// Prepares events for their new cell.
+struct Departure {
+    catalog: Arc<Catalog>,
+    version: ClusterVersion,
+}
+
+impl Departure {
+    /// An event that keeps its stored time, and whose id the other cell remembers only if this cell does. The id of a
+    /// request counts while the request is kept.
+    fn prepare(&self, topic: TopicId, mut event: Event, stored_ms: u64, wall_ms: u64) -> Event {
+        if !is_recent(stored_ms, wall_ms) && event.reply_address().is_none() {
+            event.check = DuplicateCheck::Off;
+        }
+        let name = || self.catalog.topics.get(&topic).cloned();
+        if self.version >= ClusterVersion::SECOND
+            && self.catalog.is_shared(topic)
+            && StoredTime::of(&event, name) == StoredTime::InLog
+        {
+            return with_stored_time(event, stored_ms);
+        }
+        event
     }
-    event
 }
 
 fn is_recent(stored_ms: u64, wall_ms: u64) -> bool {
@@ -287,8 +312,10 @@ fn is_recent(stored_ms: u64, wall_ms: u64) -> bool {
 }
 
 /// Reads single events. It keeps the last read of each topic, because the next event is often in it.
-#[derive(Default)]
-struct EventReader(BTreeMap<TopicId, BTreeMap<Offset, Event>>);
+struct EventReader {
+    departure: Departure,
+    last_reads: BTreeMap<TopicId, BTreeMap<Offset, Event>>,
+}
 
 impl EventReader {
     /// `None` if retention, compaction or an erasure has removed the event since it was scanned.
@@ -298,7 +325,7 @@ impl EventReader {
         position: TopicOffset,
     ) -> Result<Option<Event>, HostError> {
         let TopicOffset { topic, offset } = position;
-        let known = self.0.entry(topic).or_default();
+        let known = self.last_reads.entry(topic).or_default();
         if !known.contains_key(&offset) {
             let blocks = match link.host.read_events(topic, offset, BATCH_BYTES).await {
                 Err(HostError::Trimmed) => return Ok(None),
@@ -314,10 +341,10 @@ impl EventReader {
             let wall_ms = link.host.wall_ms();
             known.clear();
             for block in blocks {
-                let events = block.events();
-                known.extend(
-                    events.map(|(at, event)| (at, as_moved(event, block.stored_ms, wall_ms))),
-                );
+                for (at, event) in block.events() {
+                    known
+                        .insert(at, self.departure.prepare(topic, event, block.stored_ms, wall_ms));
+                }
             }
         }
         Ok(known.get(&offset).map(Event::detached))

@@ -74,7 +74,8 @@ pub(super) async fn measure(
         };
         load.services.insert(group.name.clone(), service);
     }
-    for (&id, name) in selection.catalog.topics.iter().filter(|(_, name)| !name.is_internal()) {
+    let catalog = &selection.catalog;
+    for (&id, name) in catalog.topics.iter().filter(|&(&id, _)| catalog.is_shared(id)) {
         let events = measure_events(link, selection, id).await?;
         load.is_estimate |= events.is_estimate;
         load.topics.insert(name.clone(), events.value);

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidings_actors::catalog::stored_times::StoredTimes;
 use tidings_actors::cluster::{
     BoxFuture, CancelError, CancelRequest, CancelScheduled, Cancelled, Cluster, GroupPosition,
     NewSchema, OldReader, ReadStateError, RunLookupError, RunQuery, StoreQuery, StoreReading, Wait,
@@ -116,8 +117,11 @@ impl Cluster for ServerParts {
         })
     }
 
-    fn stored_ms(&self, event: TopicOffset) -> BoxFuture<'_, Result<u64, ReadStateError>> {
-        Box::pin(self.find_stored_ms(event))
+    fn stored_times(
+        &self,
+        event: TopicOffset,
+    ) -> BoxFuture<'_, Result<StoredTimes, ReadStateError>> {
+        Box::pin(self.read_stored_times(event))
     }
 
     fn note_old_reader(&self, reader: OldReader) {

@@ -6,10 +6,10 @@ use std::time::Duration;
 use tidings_actors::service::HandlerPolicy;
 use tidings_core::declaration::{Batching, Declaration, Limit, Priority, TenantLimit};
 use tidings_core::worker_batches::DeliveryResult;
-use tidings_types::ask::is_answers_type;
 use tidings_types::credential::TopicPattern;
 use tidings_types::cron::DeclaredSchedules;
-use tidings_types::event::{is_keyed_type, kind_without_version};
+use tidings_types::event::kind_without_version;
+use tidings_types::filter::is_internal_type;
 use tidings_types::filter::{ANY_TYPE, EventFilter, EventFilters};
 use tidings_types::layout::command::{Command, DeadReason, DeclaredTypes, GroupStart};
 use tidings_types::layout::emitted_dead_letter::is_emitted_dead_letter;
@@ -69,11 +69,6 @@ impl Plan {
     /// Whether a handler names this type.
     pub fn handles(&self, kind: &str) -> bool {
         self.handlers.iter().any(|handler| handler.types.contains(kind))
-    }
-
-    /// Whether the events of this type come from the timer topic of their group. Their handler has no topic.
-    pub fn is_fired(kind: &str) -> bool {
-        is_timer_type(kind) || is_answers_type(kind) || is_keyed_type(kind)
     }
 
     /// The topics that it names without a pattern.
@@ -137,11 +132,12 @@ impl Plan {
         };
         let reads = |handler: &&PlannedHandler| handler.topics.iter().any(matches);
         let mut of_type = self.handlers.iter().filter(|handler| handler.types.contains(kind));
-        // No publisher can forge a timer or an answer, because internal topics are closed.
-        let is_fired = Self::is_fired(kind);
+        // No publisher can forge a timer, an answer or a keyed copy, because internal topics are closed.
+        let is_internal = is_internal_type(kind);
+        let is_genuine = topic.is_timer_topic() || topic.is_keyed_topic();
         let takes = |it: &&PlannedHandler| {
-            if is_fired {
-                topic.is_timer_topic()
+            if is_internal {
+                is_genuine
             } else {
                 reads(it) || is_emitted_dead_letter(topic.as_str(), kind)
             }
@@ -149,7 +145,7 @@ impl Plan {
         if let Some(handler) = of_type.clone().find(takes) {
             return Ok(handler);
         }
-        let is_forged = is_fired && !topic.is_timer_topic();
+        let is_forged = is_internal && !is_genuine;
         if self.ignored.contains(kind) || is_timer_type(kind) || is_forged {
             return Err(DeliveryResult::Ignored);
         }
@@ -191,7 +187,7 @@ impl PlannedHandler {
         let kinds =
             self.types.iter().map(String::as_str).chain(self.types.is_empty().then_some(ANY_TYPE));
         kinds.flat_map(|kind| {
-            if Plan::is_fired(kind) {
+            if is_internal_type(kind) {
                 return vec![EventFilter::of_type(kind)];
             }
             self.topics.iter().map(|topic| EventFilter::new(topic.clone(), kind)).collect()

@@ -12,7 +12,7 @@ use tidings_actors::service::{WorkerEvents, WorkerParts};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::ask::is_answers_type;
 use tidings_types::derived_id::timer_token;
-use tidings_types::event::{is_keyed_type, keyed_type};
+use tidings_types::event::keyed_type;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::emitted_dead_letter::is_emitted_dead_letter;
@@ -51,10 +51,9 @@ impl Rules<'_> {
                 None => Ok(topic),
             };
         }
-        // No handler can cancel answers or keyed copies, so they need no row and can follow other events of their key.
+        // No handler can cancel answers, so they need no row and can follow other events of their key.
         if self.consumer.group.is_timer_topic(&topic)
             && !is_answers_type(event.kind())
-            && !is_keyed_type(event.kind())
             && !is_emitted_dead_letter(topic.as_str(), event.kind())
         {
             // An earlier handler may cancel the timer, so it waits for the next batch.

@@ -12,8 +12,8 @@ use tidings_actors::cluster::{
     RunQuery, StoreQuery, Wait, WaitEnd, WatchQuery,
 };
 use tidings_actors::instance::rpcs::{
-    ClusterView, DescribeCluster, InstanceReport, Position, ReportReply, ServedElsewhere,
-    StoredTime,
+    ClusterView, DescribeCluster, InstanceReport, Position, ReadStoredTimes, ReportReply,
+    ServedElsewhere,
 };
 use tidings_actors::messages::rpc::RpcRequest;
 use tidings_api::SupervisorState;
@@ -46,8 +46,8 @@ pub(crate) enum Answer {
     RenamedField(NewSchema),
     /// It says whether this watcher has updates to read.
     Watch(WatchQuery),
-    /// It is the time at which this event was stored.
-    StoredTime(TopicOffset),
+    /// It has the times at which this event and some later ones were stored.
+    StoredTimes(TopicOffset),
     /// It is empty, once the node has noted this reader.
     OldReader(OldReader),
 }
@@ -118,10 +118,10 @@ pub(crate) fn answer(
         }
         // The read then says what is wrong.
         reply.encode(&true)
-    } else if let Some((StoredTime(event), reply)) = request.parse() {
+    } else if let Some((ReadStoredTimes(event), reply)) = request.parse() {
         let name = state.topic_name(event.topic);
         if name.is_some_and(|name| permissions.may_use(name) || may_run_owner(permissions, name)) {
-            return Some(Answer::StoredTime(event));
+            return Some(Answer::StoredTimes(event));
         }
         reply.encode(&Err(ReadStateError::EventGone))
     } else if let Some((reader, reply)) = request.parse::<OldReader>() {
@@ -157,7 +157,7 @@ pub(crate) fn authorize_read(
     Lookup::resolve(Arc::new(query), state)
 }
 
-/// Whether this is the timer topic or the tick topic of a group that the permissions name.
+/// Whether this is an internal topic of a group that the permissions name.
 fn may_run_owner(permissions: &Permissions, topic: &TopicName) -> bool {
     topic.owning_group().is_some_and(|group| permissions.may_join(&group))
 }

@@ -10,7 +10,7 @@ use tidings_actors::cluster::{
     BoxFuture, CancelRequest, CancelScheduled, Goal, NewSchema, OldReader, RunQuery, StoreQuery,
     Wait, WaitEnd, WatchQuery,
 };
-use tidings_actors::instance::rpcs::{RPC_BYTES_MAX, StoredTime};
+use tidings_actors::instance::rpcs::{RPC_BYTES_MAX, ReadStoredTimes};
 use tidings_actors::messages::peer_message::{PeerMessage, PeerRequest, RelayedEvent, RelayedLink};
 use tidings_actors::messages::rpc::{Rpc, RpcRequest};
 use tidings_actors::messages::to_pubsub::CommandPort;
@@ -296,10 +296,10 @@ impl Gate {
                     },
                 );
             }
-            Some(Answer::StoredTime(event)) => {
+            Some(Answer::StoredTimes(event)) => {
                 let cluster = Arc::clone(self.process.cluster());
                 self.answer_with(from, id, credential(), async move {
-                    StoredTime::encode_reply(&cluster.stored_ms(event).await)
+                    ReadStoredTimes::encode_reply(&cluster.stored_times(event).await)
                 });
             }
             Some(Answer::OldReader(reader)) => {

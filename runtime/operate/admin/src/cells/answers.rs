@@ -14,7 +14,7 @@ use crate::error::{EraseError, FindError, MoveError};
 use crate::rpcs::cells::{
     ApplyChange, CancelSelected, CellStatus, CheckRetirement, Erase, FlushLink, FlushTicketAnswers,
     HasMirrors, KeyError, ListHoldings, ListStates, ListTimers, Move, PendingErasures, ReadState,
-    RemoveState, RestartRun, ResumeRun, Retire, RunSchedule, Seek, SetState, ShowRun,
+    RemoveState, RestartRun, ResumeRun, Retire, RunSchedule, Seek, SetState, SharesCopies, ShowRun,
 };
 
 /// How long an RPC waits for the broker to confirm the events of this cell.
@@ -67,6 +67,8 @@ impl Cells<'_> {
             reply.encode(&self.flush_ticket_answers().await)
         } else if let Some((HasMirrors, reply)) = request.parse() {
             reply.encode(&self.has_mirrors().await)
+        } else if let Some((SharesCopies, reply)) = request.parse() {
+            reply.encode(&self.shares_copies().await)
         } else if let Some((PendingErasures(id), reply)) = request.parse() {
             reply.encode(&self.admin.erasures().pending(id).await.ok()?)
         } else if let Some((ListHoldings, reply)) = request.parse() {
@@ -108,6 +110,10 @@ impl Cells<'_> {
     /// Whether this cell may get the events of other cells for its read models.
     pub(crate) async fn has_mirrors(self) -> bool {
         self.node.read_state(|state| state.cells().has_mirrors()).await.unwrap_or(true)
+    }
+
+    pub(crate) async fn shares_copies(self) -> bool {
+        self.node.read_state(|state| state.cells().shares_keyed_copies()).await.unwrap_or(true)
     }
 
     /// Carries out a request, and records it if it is a change. `None` leaves it to the next owner of its key.

@@ -8,6 +8,8 @@
 //! gives the events to the cells with read models, so only those erase a second time. A cell that fails keeps no other
 //! cell from erasing.
 //!
+//! Keyed copies go from the owner to any cell. If the cells exchange some, all erase again once those have arrived.
+//!
 //! Only the cell that has given out a ticket knows the key of its request. So the answers to tickets are delivered first.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +28,7 @@ use tidings_types::seam::millis;
 use crate::cell_facts::is_link;
 use crate::erasures::eraser::{Asker, Eraser};
 use crate::error::EraseError;
-use crate::rpcs::cells::{Erase, FlushLink, FlushTicketAnswers, HasMirrors};
+use crate::rpcs::cells::{Erase, FlushLink, FlushTicketAnswers, HasMirrors, SharesCopies};
 
 /// The cell that owns each partition, as far as it has answered.
 type Owners = BTreeMap<u16, u16>;
@@ -68,8 +70,14 @@ impl Eraser {
         self.erase_in(owners.values().map(|&it| (it, keys_of(it, true))).collect(), &mut progress)
             .await;
         if !self.request.dry_run {
-            let mirroring = self.cells_with_mirrors(&cells, &progress).await;
-            let keys = mirroring.into_iter().map(|it| (it, keys_of(it, false))).collect();
+            let reached = if self.do_owners_share_copies(&owners).await {
+                self.flush(&cells, &mut progress).await;
+                self.find_owners((0..cell.n_partitions).collect(), &mut progress).await;
+                cells.iter().copied().filter(|cell| !progress.failed_cells.contains(cell)).collect()
+            } else {
+                self.cells_with_mirrors(&cells, &progress).await
+            };
+            let keys = reached.into_iter().map(|it| (it, keys_of(it, false))).collect();
             self.erase_in(keys, &mut progress).await;
             self.check_owners(&owners, &mut progress).await;
         }
@@ -151,6 +159,21 @@ impl Eraser {
             return Ok(self.admin.cells().flush_link().await);
         }
         self.call(Channel::Cell(cell), &FlushLink).await
+    }
+
+    /// An owner that does not answer is too old for copies, or has failed the erasure anyway.
+    async fn do_owners_share_copies(&self, owners: &Owners) -> bool {
+        for &cell in BTreeSet::from_iter(owners.values()) {
+            let shares_copies = if cell == self.admin.node.cell_number() {
+                self.admin.cells().shares_copies().await
+            } else {
+                self.call(Channel::Cell(cell), &SharesCopies).await.unwrap_or(false)
+            };
+            if shares_copies {
+                return true;
+            }
+        }
+        false
     }
 
     /// A cell that does not answer counts too, so that its erasure reports the failure.

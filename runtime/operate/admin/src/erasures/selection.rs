@@ -13,6 +13,7 @@ use tidings_types::limits::KEY_BYTES_MAX;
 use tidings_types::name::service_of;
 
 use crate::admin::first_and_count;
+use crate::erasures::keyed_copies::{self, read_topics};
 use crate::error::{EraseError, FindError};
 
 /// The most topics or services that an error offers.
@@ -55,14 +56,7 @@ pub(super) fn scope_of(
         return Ok(ErasureScope { keys, topics: None });
     }
     let mut topics = topics_of(request, state, unknown)?;
-    let keeps_copies = |group: &GroupView| {
-        group.filters.has_keyed_copies()
-            && read_topics(group, state).any(|topic| topics.contains(&topic))
-            && timer_topic(group, state).is_some_and(|topic| !topics.contains(&topic))
-    };
-    if let Some(group) = state.groups().all().find(keeps_copies) {
-        return Err(EraseError::KeyedCopies { service: group.name.to_string() });
-    }
+    topics.append(&mut keyed_copies::topics_for(&topics, state)?);
     // A dead letter reaches the broker as an event in another topic.
     let dead_letter_topic =
         |&topic: &TopicId| state.topic_id(&state.topic_name(topic)?.dead_letter_topic()?);
@@ -155,11 +149,6 @@ fn select<T>(
 
 pub(super) fn matches(pattern: &str, name: &str) -> bool {
     pattern == name || TopicPattern::text_includes(pattern, name)
-}
-
-/// The topics that a group reads or has read.
-fn read_topics(group: &GroupView, state: &StateMachine) -> impl Iterator<Item = TopicId> {
-    group.subscriptions.iter().map(|it| it.topic).chain(state.groups().left_topics(group.id))
 }
 
 fn timer_topic(group: &GroupView, state: &StateMachine) -> Option<TopicId> {

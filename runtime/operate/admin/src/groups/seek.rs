@@ -13,7 +13,6 @@ use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::{Command, ReplayEmits};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{Offset, TopicOffset};
-use tidings_types::timer::TIMER_TYPE;
 use tokio::time::sleep;
 
 use crate::admin::Admin;
@@ -385,13 +384,16 @@ impl Seeks<'_> {
             let start = TopicOffset::new(topic.id, topic.start);
             let n_silent = self.count_silent(group.id, name, &topic.name, start, emits).await?;
             if group.name.is_timer_topic(&topic.name) {
-                let has_copies = group.filters.has_keyed_copies();
-                if !has_copies || group.filters.iter().any(|filter| filter.kind() == TIMER_TYPE) {
-                    events.missing_timers = topic.start.get();
-                }
-                if has_copies && topic.start > Offset::ZERO && emits == ReplayEmits::Once {
+                events.missing_timers = topic.start.get();
+                continue;
+            }
+            if topic.name.is_keyed_topic() {
+                let id = topic.id;
+                let n_lost = self.node.read_state(move |state| state.replays().n_lost_copies(id));
+                let n_lost = n_lost.await.map_err(FindError::from)?;
+                if n_lost > 0 && emits == ReplayEmits::Once {
                     events.gaps.push(format!(
-                        "{} may have lost copies for key_by, which only --emit-again makes anew",
+                        "retention removed {n_lost} of the copies for key_by in {}",
                         topic.name
                     ));
                 }
@@ -526,6 +528,10 @@ fn check_reset(
         return Err(SeekError::Asks { group });
     }
     let lacks_timers = state.replays().lacks_moved_timers(id);
+    let shares_copies = state.replays().shares_copies(id);
+    if shares_copies && (emits == ReplayEmits::Again || silent_replay.is_err() || lacks_timers) {
+        return Err(SeekError::SharesCopies { group });
+    }
     if state.groups().handles_own_events(id) {
         if silent_replay.is_err() || lacks_timers {
             return Err(SeekError::CannotBeReset { group });

@@ -159,7 +159,8 @@ pub(crate) fn unlisted_topics(
             format!("The shared topic {topic} is cut off from the other cells"),
         )
     };
-    settings.topics.iter().filter(|topic| !is_read(topic.as_str())).map(describe).collect()
+    let listable = settings.topics.iter().filter(|topic| !topic.is_keyed_topic());
+    listable.filter(|topic| !is_read(topic.as_str())).map(describe).collect()
 }
 
 /// Stateful groups that read an ordinary topic, although the cells divide their keys.

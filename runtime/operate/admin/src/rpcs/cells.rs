@@ -154,6 +154,11 @@ rpc!(FlushTicketAnswers, "flush_ticket_answers", bool);
 pub(crate) struct HasMirrors;
 rpc!(HasMirrors, "has_mirrors", bool);
 
+/// Returns whether the cell exchanges keyed copies with other cells. Since cluster version 2.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SharesCopies;
+rpc!(SharesCopies, "shares_copies", bool);
+
 /// Lists the erasures that are not wiped yet, or only the one with this ID.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PendingErasures(pub(crate) Option<u64>);

@@ -16,9 +16,10 @@ use tidings_api::{
 use tidings_node::credentials::quotas::Reservation;
 use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::{
-    Consumer, Grant, GrantGuard, Hosting, LeaseCall, LeaseError, LeasedEvent, Notifier, Plan,
-    Pulse, Subscription, Token,
+    Consumer, Grant, GrantGuard, Hosting, LeaseCall, LeaseError, LeasedEvent, Notifier, Pulse,
+    Subscription, Token,
 };
+use tidings_types::filter::is_internal_type;
 use tidings_types::key::UncheckedKey;
 use tidings_types::layout::reply::{asked_name, caller_of, ticket_of};
 use tidings_types::layout::row::Row;
@@ -219,6 +220,13 @@ impl CheckedRequest {
         let mut activations = Activations::route(api, call, &mut events).await?;
         let mut pages = FirstPages::read(node, &call.caller, &consumer.group, &events).await;
         let mut runs = OpenRuns::read(node, &call.caller, consumer, &events).await;
+        let mut stored_times = Vec::new();
+        // Deadlines belong to keys, so other services are spared the lookup. They can still ask for the time.
+        if consumer.plan.state_version.is_some() {
+            for event in &events {
+                stored_times.push(node.known_stored_ms(&event.delivery).await);
+            }
+        }
         let info = LeaseInfo {
             instance: instance.to_string(),
             service: consumer.group.as_str().to_owned(),
@@ -231,8 +239,9 @@ impl CheckedRequest {
                 .map(|(idx, event)| {
                     let mut info = describe(event, consumer, node, pages.take(idx), runs.take(idx));
                     info.activation = activations.take(idx);
+                    info.stored_ms = stored_times.get(idx).copied().flatten();
                     // No client needs it, and a timer's 64-bit token makes JavaScript parse the whole lease slowly.
-                    if event.is_routed && Plan::is_fired(event.delivery.event.kind()) {
+                    if event.is_routed && is_internal_type(event.delivery.event.kind()) {
                         info.event.data = None;
                     }
                     info
@@ -296,6 +305,7 @@ fn describe<'a>(
         asked_ms: ticket.map(|(_, asked_ms)| asked_ms),
         answers,
         activation: None,
+        stored_ms: None,
         has_steps: delivery.has_steps(),
         is_last_attempt: event.is_last_attempt,
         unchecked_key: match delivery.event.unchecked_key() {

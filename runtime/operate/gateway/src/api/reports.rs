@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_actors::delivery::activity::Activity;
+use tidings_actors::service::keyed_copy;
 use tidings_actors::service::row_edits::{RowEdit, RowEdits};
 use tidings_actors::service::steps::note_unreached;
 use tidings_api::error_codes;
@@ -19,10 +20,11 @@ use tidings_api::{
     ReportedOutcome, ReportedRunning,
 };
 use tidings_node::http_consumers::{
-    Ack, Attempts, Consumer, EventOutcome, HOLDING_MAX, LeasedEvent, NamedToken, Outcome, Plan,
-    Receipt, RunningHandler, Token,
+    Ack, Attempts, Consumer, EventOutcome, HOLDING_MAX, LeasedEvent, NamedToken, Outcome, Receipt,
+    RunningHandler, Token,
 };
 use tidings_types::event::keyed_type;
+use tidings_types::filter::is_internal_type;
 use tidings_types::layout::entries::MapEntry;
 use tidings_types::layout::history::NewChanges;
 use tidings_types::limits::KEY_TIMERS_MAX;
@@ -243,13 +245,7 @@ async fn check_outcome(
 ) -> Result<Effects, Problem> {
     let call = host.call;
     check_fields(body, call.consumer, call.cause)?;
-    let catalog = call.node.catalog();
-    let is_possible = match (&body.copy_to_key, &body.history) {
-        (Some(_), _) => catalog.check_key_by(),
-        (None, Some(_)) => catalog.check_upgraded("a history"),
-        (None, None) => Ok(()),
-    };
-    if let Err(reason) = is_possible {
+    if let Err(reason) = check_readiness(body, call) {
         return Ok(Effects::Replaced(Box::new(Outcome::Unavailable(reason))));
     }
     // Boxed, so that the future of a plain ack stays small.
@@ -260,6 +256,18 @@ async fn check_outcome(
         return Ok(Effects::None);
     }
     Ok(Effects::Emitted(Box::new(Box::pin(Emitted::of(body, call)).await?), None))
+}
+
+/// Checks that the cluster can store the outcome now, or says why its event has to wait.
+fn check_readiness(body: &ReportedOutcome, call: HandlerCall<'_>) -> Result<(), String> {
+    let catalog = call.node.catalog();
+    if body.copy_to_key.is_some() {
+        keyed_copy::topic_of(&call.consumer.group, catalog)?;
+    }
+    if body.history.is_some() {
+        catalog.check_upgraded("a history")?;
+    }
+    Ok(())
 }
 
 /// Checks that the fields fit the outcome and the plan.
@@ -368,7 +376,7 @@ fn check_fields(
         (
             // Nothing else would wake the run.
             event.is_routed
-                && Plan::is_fired(event.delivery.event.kind())
+                && is_internal_type(event.delivery.event.kind())
                 && matches!(body.outcome, OutcomeKind::Skip | OutcomeKind::DeadLetter),
             "a run's timer or answers cannot be skipped or dead-lettered; end the run with a turn",
         ),

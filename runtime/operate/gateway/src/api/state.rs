@@ -64,7 +64,7 @@ pub(crate) async fn stored_time(api: Api, call: Call<ShowStoredTime>) -> ApiResu
     let found =
         api.handle().read_state(move |state| state.subscriptions().find(&name, &topic)).await?;
     let (_, topic) = found.ok_or(missing)?;
-    let stored_ms = api.handle().cluster().stored_ms(TopicOffset { topic, offset }).await?;
+    let stored_ms = api.handle().stored_ms_of(TopicOffset { topic, offset }).await?;
     ok(&StoredTimeInfo { stored_ms })
 }
 

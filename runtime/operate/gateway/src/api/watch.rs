@@ -17,12 +17,13 @@ use tidings_types::limits::WAITING_WATCHERS_MAX;
 use tidings_types::name::GroupName;
 use tidings_types::quota::Quota;
 use tidings_types::watch::Update;
+use tidings_types::watch::WATCH_WAIT;
 use tokio::time::Instant;
 
 use crate::api::{Api, ApiResult, Call, cleared, ok_cleared};
 use crate::caller::Caller;
 use crate::identity::Identity;
-use crate::limits::{UNCOUNTED_BYTES_MAX, WATCH_MEMORY_WAIT, WATCH_WAIT};
+use crate::limits::{UNCOUNTED_BYTES_MAX, WATCH_MEMORY_WAIT};
 use crate::live::EVENT_STREAM_HEADERS;
 use crate::memory_pool::PoolMemory;
 use crate::params::group;

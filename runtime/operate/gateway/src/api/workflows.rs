@@ -23,8 +23,9 @@ use tidings_api::{
     ActivationInfo, ActivationPage, ActivationPageRequest, ReportedOutcome, error_codes,
 };
 use tidings_node::http_consumers::{
-    Ack, Attempts, Hosting, LeaseError, LeasedEvent, NamedToken, Outcome, Plan,
+    Ack, Attempts, Hosting, LeaseError, LeasedEvent, NamedToken, Outcome,
 };
+use tidings_types::filter::is_internal_type;
 use tidings_types::layout::row::Row;
 use tidings_types::limits::REQUEST_OPEN_MAX;
 use tidings_types::name::FormerNames;
@@ -208,7 +209,7 @@ impl<'a> Host<'a> {
     async fn route_for_lease(self) -> Routing {
         let hosted = self.hosted();
         let cx = hosted.context();
-        let is_published = !Plan::is_fired(cx.event.kind());
+        let is_published = !is_internal_type(cx.event.kind());
         match route(cx).await {
             Ok(Routed::Activate(activation)) => match first_pages(&activation, cx).await {
                 Ok(info) => {

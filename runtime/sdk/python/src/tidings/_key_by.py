@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, TypeAlias
 
-from ._protocol import KEYED_TYPE_PREFIX, TIMER_TOPIC_PREFIX
+from ._protocol import KEYED_TOPIC_PREFIX, KEYED_TYPE_PREFIX
 from ._signature import name_of
 from .cx import Cx
 from .errors import PlanError
@@ -31,7 +31,7 @@ def add_keyed_handler(plan: Plan, handler: Handler, key_by: KeyBy) -> None:
     chooser = Function(choose_key, slice(0, 2), is_async=True)
     plan.add_handler(replace(handler, function=chooser, key_by_role="original"))
     plan.internal[keyed_type] = replace(
-        handler, topic=TIMER_TOPIC_PREFIX + plan.name, event_type=keyed_type, key_by_role="copy"
+        handler, topic=KEYED_TOPIC_PREFIX + plan.name, event_type=keyed_type, key_by_role="copy"
     )
 
 

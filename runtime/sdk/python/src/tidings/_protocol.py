@@ -11,6 +11,7 @@ from .errors import Refused
 TIMER_TYPE = "tidings.timer.v1"
 ANSWERS_TYPE_PREFIX = "tidings.answers."
 KEYED_TYPE_PREFIX = "tidings.keyed."
+KEYED_TOPIC_PREFIX = "tidings.keyed."
 TIMER_TOPIC_PREFIX = "tidings.timers."
 TICK_TOPIC_PREFIX = "tidings.schedules."
 # Only the node may use map and timer names with this prefix.

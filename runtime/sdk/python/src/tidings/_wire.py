@@ -354,6 +354,7 @@ class Delivery(Struct, omit_defaults=True, gc=False):
     key: str = ""
     run: int | None = None
     state: StoredState | None = None
+    stored_ms: int | None = None
     ticket: str | None = None
     unchecked_key: str | None = None
     wants_reply: bool = False

@@ -451,9 +451,9 @@ class Cx(Generic[State, Db]):
         """Returns when the cluster stored the event. Use it to check a deadline.
 
         Unlike `time`, no publisher can choose it. Unlike `now`, it does not move with an outage.
-        The first call costs a request. During an outage, the event is redelivered without using an
-        attempt, even if the handler catches the error. If the topic no longer holds the event,
-        this raises `Unstorable`.
+        A stateful service usually gets it with the event, and otherwise it costs a request. During
+        an outage, the event is then redelivered without using an attempt, even if the handler
+        catches the error. If the topic no longer holds the event, this raises `Unstorable`.
         """
         return await self._read_stored_time(is_blocking=False)
 
@@ -779,6 +779,8 @@ class Cx(Generic[State, Db]):
         return KeyMap(map, fetch, self)
 
     async def _read_stored_time(self, is_blocking: bool) -> datetime:
+        if (stored_ms := self._delivery.stored_ms) is not None:
+            return datetime.fromtimestamp(stored_ms / 1000, UTC)
         if self._stored_at is None:
             with self._reading():
                 read = self._reader(is_blocking)._read_stored_time

@@ -7,7 +7,14 @@ from typing import Any, Literal, TypeAlias, TypedDict
 from ._answer_reader import AnswersType
 from ._bridged_key import check_bridged_key
 from ._decimals import parser_of
-from ._protocol import RESERVED_PREFIX, TIMER_TOPIC_PREFIX, is_reserved, is_tombstone, payload_of
+from ._protocol import (
+    KEYED_TOPIC_PREFIX,
+    RESERVED_PREFIX,
+    TIMER_TOPIC_PREFIX,
+    is_reserved,
+    is_tombstone,
+    payload_of,
+)
 from ._wire import Delivery
 from .cx import Cx
 from .duration import Duration, millis, seconds
@@ -184,7 +191,8 @@ class Handler:
         """The fields that tell the node which events the handler takes."""
         if self.schedule:
             return {"schedule": self.schedule}
-        topic = None if self.topic.startswith(TIMER_TOPIC_PREFIX) else self.topic
+        is_internal = self.topic.startswith((TIMER_TOPIC_PREFIX, KEYED_TOPIC_PREFIX))
+        topic = None if is_internal else self.topic
         return {"topic": topic, "type": self.event_type}
 
     def policy(self) -> dict[str, object]:
@@ -333,7 +341,7 @@ class Plan:
 
     def find(self, topic: str, event_type: str) -> Handler | None:
         """Chooses as the node does: the first handler of the type, or else the first catch-all."""
-        if topic.startswith(TIMER_TOPIC_PREFIX):
+        if topic.startswith((TIMER_TOPIC_PREFIX, KEYED_TOPIC_PREFIX)):
             # A buffered signal becomes a dead letter of this topic, so it is redriven from here.
             redriven = (it for it in self.handlers if it.event_type == event_type)
             return (

@@ -146,11 +146,10 @@ impl<S: Service + Stateful, C: Serialize + DeserializeOwned + Send + 'static> In
                 }
                 query.limit = limit.saturating_sub(changes.len());
                 match page.changes.last() {
-                    Some(last) if page.has_more && query.limit > 0 => {
-                        *(if is_reversed { &mut query.before } else { &mut query.after }) =
-                            last.number;
-                    }
-                    _ => return Ok(changes),
+                    Some(_) if !page.has_more || query.limit == 0 => return Ok(changes),
+                    Some(last) if is_reversed => query.before = last.number,
+                    Some(last) => query.after = last.number,
+                    None => return Ok(changes),
                 }
             }
         })

@@ -6,6 +6,7 @@ use tidings_types::cron::ScheduleChange;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::Erasure;
 use tidings_types::id::ProcessId;
+use tidings_types::layout::cell_command::CellCommand;
 use tidings_types::layout::command::{Command, TopicCreator};
 use tidings_types::layout::records::only_event;
 use tidings_types::name::CredentialName;
@@ -21,8 +22,9 @@ use crate::state::sources::table::Source;
 use crate::state::subscriptions::CrashChange;
 use crate::state::topics::{self, audit};
 use crate::state::{
-    StateMachine, access, cancellations, cells, cron, dead_letters, erasures, keyed_state, losses,
-    moves, passed_over, patterns, replays, requests, scheduled, sources, steps, subscriptions,
+    StateMachine, access, cancellations, cells, cron, dead_letters, erasures, keyed_state,
+    keyed_topics, losses, moves, passed_over, patterns, replays, requests, scheduled, sources,
+    steps, subscriptions,
 };
 
 /// Applies a command section that starts at `at` in the data of an entry with the wall time `stored_ms`. A refused
@@ -123,8 +125,10 @@ fn execute(
         }
         Command::CreateGroup { name, topics, start, types, credential } => {
             let credential = credential.as_ref();
+            keyed_topics::check_declaration(state, &name, credential, &topics, &types)?;
             let group =
                 groups::create_group(state, name, credential, topics, start, &types, effects)?;
+            keyed_topics::set_up(state, group, effects);
             Ok(CommandReply::Group(group, state.groups().former_names(group)))
         }
         Command::RenameGroup { group, name } => {
@@ -241,7 +245,12 @@ fn execute(
         }
         Command::Cell(command) => {
             let place = LogPlace { index: state.applied, at };
-            cells::apply(state, command, place, groups::subscribe_from_now, effects)
+            let is_join = matches!(command, CellCommand::Join { .. });
+            let reply = cells::apply(state, command, place, groups::subscribe_from_now, effects)?;
+            if is_join {
+                keyed_topics::set_up_all(state, effects);
+            }
+            Ok(reply)
         }
         Command::ChangeCredential { name, change } => {
             let owned = |state: &StateMachine| {
@@ -336,6 +345,7 @@ fn execute(
         Command::RaiseVersion(version) => {
             state.moves().check_version_may_rise()?;
             state.version = state.version.max(version);
+            keyed_topics::set_up_all(state, effects);
             Ok(CommandReply::Done)
         }
     }

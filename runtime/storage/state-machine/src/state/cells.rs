@@ -27,7 +27,9 @@ use tidings_types::ownership::{Ownership, Role};
 use crate::state::cells::link::Recovery;
 use crate::state::groups::table::group_mut;
 use crate::state::requests::remote;
-use crate::state::topics::append::{append_records, assign_offsets, check_topic_records};
+use crate::state::topics::append::{
+    append_records, assign_offsets, check_records, check_topic_records,
+};
 use crate::state::{StateMachine, moves};
 
 type Subscribe =
@@ -236,7 +238,11 @@ fn end_mirrors(state: &mut StateMachine, mut topics: BTreeSet<TopicId>, effects:
 
 fn check_section(state: &StateMachine, section: &Bytes) -> Result<Records, Refused> {
     let records = Records::parse(section.clone()).map_err(|_| Refused::Malformed)?;
-    check_topic_records(state, &records)?;
+    if state.topic_name(records.topic).is_some_and(TopicName::is_keyed_topic) {
+        check_records(&records)?;
+    } else {
+        check_topic_records(state, &records)?;
+    }
     if records.is_scheduled() || !state.cells().is_shared(records.topic) {
         return Err(Refused::Malformed);
     }

@@ -13,9 +13,10 @@ pub(crate) mod table;
 pub(crate) mod workflows;
 
 use std::collections::BTreeSet;
+use std::slice;
 use std::sync::Arc;
 
-use tidings_types::cell::moves::MoveRefused;
+use tidings_types::cell::SENDER_GROUP;
 use tidings_types::claim::ClientKey;
 use tidings_types::credential::Forbidden;
 use tidings_types::effect::{CommandReply, Effect, Refused};
@@ -47,7 +48,15 @@ pub(crate) fn create_group(
     types: &DeclaredTypes,
     effects: &mut Vec<Effect>,
 ) -> Result<GroupId, Refused> {
-    topics.iter().filter(|it| !name.is_own_topic(it)).try_for_each(Forbidden::check_public)?;
+    let may_read = |topic: &TopicName| {
+        if topic.is_keyed_topic() {
+            state.version >= ClusterVersion::SECOND
+                && (name.is_own_topic(topic) || name.as_str() == SENDER_GROUP)
+        } else {
+            name.is_own_topic(topic)
+        }
+    };
+    topics.iter().filter(|topic| !may_read(topic)).try_for_each(Forbidden::check_public)?;
     let known = state.group_ids.get(&name).copied();
     if known.is_none() {
         rename::check_not_former(state, &name)?;
@@ -67,12 +76,6 @@ pub(crate) fn create_group(
     }
     if is_stateful {
         state.cells().check_state_stays_whole(&name, &topics)?;
-    }
-    if state.version >= ClusterVersion::SECOND
-        && state.cell().is_some()
-        && types.filters().has_keyed_copies()
-    {
-        return Err(MoveRefused::KeyedCopies { service: name }.into());
     }
     check_owner(state, &name)?;
     let filters = filters_after(state, known, types)?;
@@ -116,6 +119,19 @@ pub(crate) fn subscribe_from_now(
     effects: &mut Vec<Effect>,
 ) -> Result<GroupId, Refused> {
     create_group(state, name, None, topics, GroupStart::Now, &DeclaredTypes::default(), effects)
+}
+
+/// Subscribes a group to one more topic, which is created if it is missing. Repeating it changes nothing.
+pub(crate) fn add_topic(
+    state: &mut StateMachine,
+    group: GroupId,
+    name: TopicName,
+    start: GroupStart,
+    effects: &mut Vec<Effect>,
+) -> Result<TopicId, Refused> {
+    check_group(state, Some(group), None, slice::from_ref(&name))?;
+    subscribe(state, group, false, vec![name.clone()], start, effects)?;
+    Ok(state.topics.id(&name).expect("the group has subscribed to it"))
 }
 
 /// Creates the missing topics of a group, subscribes to them, and announces all changes of the group.
@@ -192,7 +208,7 @@ fn check_owner(state: &StateMachine, name: &GroupName) -> Result<(), Refused> {
 }
 
 /// Checks that no limit forbids the group and its topics.
-fn check_group(
+pub(crate) fn check_group(
     state: &StateMachine,
     known: Option<GroupId>,
     credential: Option<&CredentialName>,
@@ -331,6 +347,7 @@ pub(crate) fn remove_group(
     found.subscriptions.keys().for_each(|&topic| state.readers.remove(topic, group));
     let owner = SchemaOwner::of_group(&found.name);
     let tick_topic = found.name.tick_topic().ok().and_then(|name| state.topics.id(&name));
+    let keyed_topic = found.name.keyed_topic().ok().and_then(|name| state.topics.id(&name));
     let timer_topic = state.groups.remove(&group).and_then(|it| it.timer_topic(&state.topics));
     Arc::make_mut(&mut state.group_ids).retain(|_, id| *id != group);
     Arc::make_mut(&mut state.renamed_ids).retain(|_, id| *id != group);
@@ -350,7 +367,10 @@ pub(crate) fn remove_group(
         delete_state(group, effects);
     }
     state.cron.remove_group(group);
-    for topic in timer_topic.into_iter().chain(tick_topic) {
+    if let Some(topic) = keyed_topic.filter(|&topic| state.cells().is_shared(topic)) {
+        state.added.abandoned_copies.insert(topic);
+    }
+    for topic in [timer_topic, tick_topic, keyed_topic].into_iter().flatten() {
         // The topic stays if another group reads it.
         let _ = remove_topic(state, topic, effects);
     }

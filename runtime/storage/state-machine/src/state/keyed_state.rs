@@ -224,10 +224,11 @@ fn check(
     Some((timers.transpose().ok()?.unwrap_or_default(), emitted))
 }
 
-/// Whether a section has only keyed copies for the group's own timer topic, which takes no other emitted events.
+/// Whether a section has only keyed copies for the group's own keyed topic, from where they reach the owners of their keys.
 fn are_keyed_copies(state: &StateMachine, group: &Group, records: &Records) -> bool {
-    state.version >= ClusterVersion::SECOND
-        && group.timer_topic(&state.topics) == Some(records.topic)
+    state.topic_name(records.topic).is_some_and(TopicName::is_keyed_topic)
+        && group.keyed_topic(&state.topics) == Some(records.topic)
+        && group.ownership(&state.topics).is_some() == state.cells().is_shared(records.topic)
         && !records.is_scheduled()
         && !records.has_requests()
         && check_records(records).is_ok()
@@ -266,8 +267,8 @@ fn note_repeated_asks(state: &mut StateMachine, group: GroupId, events: &[Settle
     }
 }
 
-/// Whether the group will get one of these events, and has a handler for it. Keyed copies don't count: like fired
-/// timers, a reset that emits again leaves them out.
+/// Whether the group will get one of these events, and has a handler for it. Keyed copies don't count, because
+/// a reset that emits again replaces them.
 pub(crate) fn handles_any(state: &StateMachine, group: GroupId, records: &Records) -> bool {
     let reader = state
         .groups
@@ -275,7 +276,7 @@ pub(crate) fn handles_any(state: &StateMachine, group: GroupId, records: &Record
         .filter(|it| !records.is_reply() && it.subscriptions.contains_key(&records.topic));
     reader.is_some_and(|it| {
         let topic = state.topic_name(records.topic).map_or("", |name| name.shown());
-        !state.topic_name(records.topic).is_some_and(TopicName::is_timer_topic)
+        !state.topic_name(records.topic).is_some_and(TopicName::is_keyed_topic)
             && records.events().flatten().any(|event| it.filters.matches(topic, event.kind()))
     })
 }
@@ -375,6 +376,7 @@ pub(crate) fn reset_state(
     let StateMachine { groups, topics, quota, applied, .. } = state;
     let found = group_mut(groups, group)?;
     let timer_topic = found.timer_topic(topics).ok_or(Refused::NotStateful)?;
+    let keyed_topic = found.keyed_topic(topics);
     for topic in std::mem::take(&mut found.left_topics).into_keys() {
         effects.extend(forget_topic(group, &mut found.dead_letters, topic, *applied));
     }
@@ -388,9 +390,10 @@ pub(crate) fn reset_state(
             is_redriven || cancelling.binary_search(&TopicOffset { topic, offset }).is_err()
         });
         found.dead_letters.settle(topic, Offset::ZERO..retained.end, quota);
-        let to = if topic == timer_topic && emits_again { retained.end } else { retained.start };
+        let is_made_by_group = topic == timer_topic || Some(topic) == keyed_topic;
+        let to = if is_made_by_group && emits_again { retained.end } else { retained.start };
         found.seek(TopicOffset::new(topic, to), emits, topics, quota).expect("the offset exists");
-        if topic != timer_topic && to > Offset::ZERO {
+        if !is_made_by_group && to > Offset::ZERO {
             found.missing_mut(topic).n_deleted = to.get();
             effects.push(Effect::Missed { group, topic, n_events: to.get() });
         }
@@ -400,11 +403,11 @@ pub(crate) fn reset_state(
     found.large_states = LargeStates::default();
     delete_state(group, effects);
     effects.push(Effect::SeekApplied(found.snapshot(group, topics)));
-    let has_copies = found.filters.has_keyed_copies();
     asks::remove_asks_of(state, group, effects);
-    // The replay makes new keyed copies, and a later silent reset would count the old ones too.
-    if emits_again && has_copies && state.version >= ClusterVersion::SECOND {
-        retention::trim_all(state, timer_topic, effects);
+    if emits_again && let Some(topic) = keyed_topic {
+        // The replay makes new copies, and a later silent reset would count the old ones too.
+        retention::trim_all(state, topic, effects);
+        state.added.replaced_copies.insert(topic, state.topics.end(topic));
     }
     Ok(CommandReply::Done)
 }
@@ -414,7 +417,7 @@ fn check_reset(state: &StateMachine, group: GroupId, emits: ReplayEmits) -> Resu
     let found = state.groups.get(&group).ok_or(Refused::NoSuchGroup { group })?;
     let applies_twice = match emits {
         ReplayEmits::Once => state.replays().lacks_moved_timers(group),
-        ReplayEmits::Again => found.handles_own_events,
+        ReplayEmits::Again => found.handles_own_events || state.replays().shares_copies(group),
     };
     if applies_twice {
         return Err(Refused::AppliesTwice);

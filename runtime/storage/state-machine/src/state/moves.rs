@@ -25,6 +25,7 @@ use tidings_types::layout::row::RowTimer;
 use tidings_types::layout::transfer::{CleanStep, MoveCommand};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::ownership::Role;
+use tidings_types::version::ClusterVersion;
 
 use crate::state::StateMachine;
 use crate::state::dead_letters::discard;
@@ -152,8 +153,12 @@ pub(crate) fn check_command(state: &StateMachine, command: &Command) -> Result<(
         {
             Ok(state.moves().check_no_move()?)
         }
-        Command::CreateGroup { name, topics, start, .. } if name.owner().is_none() => {
-            check_declaration(state, name, topics, *start)
+        Command::CreateGroup { name, topics, start, types, .. } if name.owner().is_none() => {
+            let mut topics = topics.clone();
+            if state.version >= ClusterVersion::SECOND && types.filters().has_keyed_copies() {
+                topics.extend(name.keyed_topic());
+            }
+            check_declaration(state, name, &topics, *start)
         }
         &Command::RemoveGroup { group }
         | &Command::Unsubscribe { group, .. }

@@ -96,6 +96,7 @@ pub(crate) fn remove_topic(
     for group in state.groups.values_mut().filter(|it| !it.cancellations.is_empty()) {
         Arc::make_mut(group).cancellations.forget(|it| it.event.topic == topic);
     }
+    state.added.replaced_copies.remove(&topic);
     state.schemas.remove(topic, |_| true, false);
     state.recent_ids.remove_topic(topic, |other| state.topics.get(other).is_some());
     state.schedule.remove_topic(topic, state.applied, effects);

@@ -12,6 +12,7 @@ use tidings_client::{ClientError, NodeClient};
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count};
 use tidings_types::limits::STORE_PAGE_ITEMS_MAX;
+use tidings_types::watch::WATCH_WAIT;
 use tokio::time::sleep;
 
 use crate::command::event_text::{excerpt, on_one_line};
@@ -56,8 +57,6 @@ pub(crate) struct WatchArgs {
 }
 
 const HEADER: [&str; 4] = ["NUMBER", "TIME", "VERSION", "CHANGE"];
-/// How long a node holds the request of a watcher whose key does not change.
-const WATCH_WAIT: Duration = Duration::from_secs(5);
 /// The pause before a watch asks a cluster again that has not answered.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
@@ -85,8 +84,12 @@ pub(super) async fn list(
         query.limit = Some((limit - changes.len()).min(STORE_PAGE_ITEMS_MAX));
         let page = client.call(ReadChanges::request(&group, &query)).await?;
         changes.extend(page.changes.into_iter().map(change_on_one_line));
-        *(if query.reverse { &mut query.before } else { &mut query.after }) =
-            changes.last().map(|change| change.number);
+        let last = changes.last().map(|change| change.number);
+        if query.reverse {
+            query.before = last;
+        } else {
+            query.after = last;
+        }
         if !page.more || changes.len() >= limit {
             break (page.history, page.more);
         }

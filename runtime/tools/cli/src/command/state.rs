@@ -137,7 +137,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             let done =
                 client.call(RemoveState::request(&key.group, &KeyQuery { key: key.key })).await?;
             output.one(&done, |done| {
-                format!("state, timers and maps of {} removed", printable(&done.key))
+                format!("state, timers, maps and history of {} removed", printable(&done.key))
             })?;
             output.next(&[&format!("tidings state ls {}", key.group)]);
         }

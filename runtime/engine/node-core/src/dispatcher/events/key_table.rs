@@ -24,6 +24,7 @@ use std::ops::RangeFrom;
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 use tidings_types::layout::records::Event;
+use tidings_types::layout::row::RowFormat;
 use tidings_types::offset::{GroupEpoch, TopicOffset};
 
 use crate::dispatcher::events::slots::{SlotId, Slots};
@@ -86,8 +87,8 @@ pub(crate) struct Key {
     pub(crate) lifted_to: Option<PriorityClass>,
     /// In a stateful group, its row if that is loaded.
     pub(crate) row: Option<SlotId>,
-    /// The state version in the row that was loaded last. It outlasts the row, so that the key can wait without it.
-    pub(crate) state_version: u32,
+    /// The format of the row that was loaded last. It outlasts the row, so that the key can wait without it.
+    pub(crate) row_format: RowFormat,
     /// Its [uncommitted changes](crate::dispatcher::keyed_state::key_commits). None of its events starts meanwhile.
     pub(crate) lock: Option<LockId>,
 }

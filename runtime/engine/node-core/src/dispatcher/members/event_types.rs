@@ -19,6 +19,7 @@ use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::id::TopicId;
 use tidings_types::layout::catch_up::TopicType;
 use tidings_types::layout::records::Event;
+use tidings_types::layout::row::RowFormat;
 use tidings_types::name::TopicName;
 
 /// Index of a member in its group.
@@ -106,8 +107,11 @@ impl EventTypes {
             return;
         }
         let mut handled = versions.iter().filter_map(|it| it.handled.as_ref());
-        self.may_restrict =
-            versions.len() > 1 || handled.any(|own| remembered.iter().any(|it| !own.covers(it)));
+        self.may_restrict = versions.len() > 1
+            || versions
+                .iter()
+                .any(|version| version.is_stateful() && version.state_version().is_none())
+            || handled.any(|own| remembered.iter().any(|it| !own.covers(it)));
         self.versions = versions.into_iter().cloned().collect();
         self.remembered.clone_from(remembered);
         self.generation = self.generation.wrapping_add(1);
@@ -117,31 +121,30 @@ impl EventTypes {
         self.may_restrict
     }
 
-    /// The restriction that applies to an event whose key has this version of its state, if any.
+    /// The restriction that applies to an event whose key has a row of this format, if any.
     #[inline]
     pub(crate) fn restriction(
         &self,
         topic: TopicId,
         event: &Event,
-        state_version: u32,
+        row: RowFormat,
     ) -> Option<Restriction> {
         if self.may_restrict {
-            self.find_restriction_with_state(self.shown(topic), event.kind(), state_version)
+            self.find_restriction(self.shown(topic), event.kind(), row)
         } else {
             None
         }
     }
 
     /// If no version can read the state, the event still goes to one. Its failure tells operators why the key waits.
-    fn find_restriction_with_state(
-        &self,
-        topic: &str,
-        kind: &str,
-        state_version: u32,
-    ) -> Option<Restriction> {
-        if state_version > 1 {
+    /// A library that declares no state version would crash on a history, so such an event waits for another member.
+    fn find_restriction(&self, topic: &str, kind: &str, row: RowFormat) -> Option<Restriction> {
+        let can_parse =
+            |version: &Declaration| !row.has_history || version.state_version().is_some();
+        if row.state_version > 1 {
             let can_handle = |version: &Declaration| {
-                version.state_version().is_none_or(|known| known >= state_version)
+                can_parse(version)
+                    && version.state_version().is_none_or(|known| known >= row.state_version)
                     && version.handles(topic, kind)
             };
             let readers = self.restrict_to(can_handle)?;
@@ -149,11 +152,17 @@ impl EventTypes {
                 return Some(readers);
             }
         }
-        self.find_restriction(topic, kind)
+        self.find_restriction_among(topic, kind, can_parse)
     }
 
-    fn find_restriction(&self, topic: &str, kind: &str) -> Option<Restriction> {
-        let handling = self.restrict_to(|it| it.handles(topic, kind))?;
+    fn find_restriction_among(
+        &self,
+        topic: &str,
+        kind: &str,
+        is_candidate: impl Fn(&Declaration) -> bool,
+    ) -> Option<Restriction> {
+        let handling =
+            self.restrict_to(|version| is_candidate(version) && version.handles(topic, kind))?;
         if handling.versions != 0 {
             return Some(handling);
         }
@@ -264,7 +273,9 @@ mod tests {
     }
 
     fn takers(types: &EventTypes, topic: &str, kind: &str) -> Vec<MemberIdx> {
-        let restriction = types.find_restriction(topic, kind).filter(|_| types.may_restrict);
+        let restriction = types
+            .find_restriction(topic, kind, RowFormat::default())
+            .filter(|_| types.may_restrict);
         let takes =
             |&member: &MemberIdx| restriction.is_none_or(|it| types.is_accepted_by(it, member));
         types.version_of.keys().copied().filter(takes).collect()
@@ -281,7 +292,8 @@ mod tests {
         ];
         let types = group("", &members.map(|(kinds, n)| version(kinds, "").with_state_version(n)));
         let takers = |kind, state_version| -> Vec<MemberIdx> {
-            let restriction = types.find_restriction_with_state("t", kind, state_version);
+            let restriction =
+                types.find_restriction("t", kind, RowFormat { state_version, has_history: false });
             let takes = |&member: &MemberIdx| {
                 restriction.is_none_or(|restriction| types.is_accepted_by(restriction, member))
             };
@@ -293,6 +305,23 @@ mod tests {
         assert_eq!(takers("a.v1", 11), [0, 1, 2], "any of them reports that the state is too new");
         assert_eq!(takers("old.v1", 2), [0]);
         assert_eq!(takers("b.v1", 2), [3, 4], "an older library may read any version");
+    }
+
+    #[test]
+    fn a_key_with_a_history_never_goes_to_a_library_without_histories() {
+        let old = version("t/a.v1 tidings.timers/tidings.expiry.v1", "");
+        let new = old.clone().with_state_version(Some(1));
+        let row = RowFormat { state_version: 1, has_history: true };
+
+        let mixed = group("", &[old.clone(), new]);
+        let restriction = mixed.find_restriction("t", "a.v1", row).unwrap();
+        assert_eq!([0, 1].map(|member| mixed.is_accepted_by(restriction, member)), [false, true]);
+        assert_eq!(mixed.find_restriction("t", "a.v1", RowFormat::default()), None);
+
+        let only_old = group("", &[old]);
+        assert!(only_old.may_restrict());
+        let restriction = only_old.find_restriction("t", "a.v1", row).unwrap();
+        assert_eq!(only_old.missing_handler(restriction).unwrap().kind(), "a.v1");
     }
 
     /// An old member must get neither a new type nor a new version, and the new member must not get
@@ -321,7 +350,7 @@ mod tests {
         for (canary, topic, kind) in cases {
             let old = || version("t/a.v1", "");
             let mut types = group(canary, &[old()]);
-            let waiting = types.find_restriction(topic, kind).unwrap();
+            let waiting = types.find_restriction(topic, kind, RowFormat::default()).unwrap();
             assert_eq!(types.missing_handler(waiting), filters(canary).first());
             assert!(takers(&types, topic, kind).is_empty());
             assert_eq!(takers(&types, "t", "a.v1"), [0]);

@@ -58,7 +58,7 @@ impl Scheduler {
 
     pub(super) fn restriction_with(&self, id: TrackedId, event: &Event) -> Option<Restriction> {
         let tracked = self.get(id);
-        self.types.restriction(tracked.topic, event, self.table.key(tracked.key).state_version)
+        self.types.restriction(tracked.topic, event, self.table.key(tracked.key).row_format)
     }
 
     /// The route of an event with its payload. `None` if all members suit it.

@@ -14,7 +14,7 @@ use std::collections::HashMap;
 use std::mem;
 
 use bytes::Bytes;
-use tidings_types::layout::row::state_version;
+use tidings_types::layout::row::RowFormat;
 use tidings_types::limits::{GROUP_IN_FLIGHT_EVENTS_MAX, GROUP_ROWS_BYTES_MAX, ROW_READ_KEYS_MAX};
 
 use super::Scheduler;
@@ -92,7 +92,7 @@ impl Scheduler {
         self.forget_row(key);
         let Some(rows) = &mut self.rows else { return };
         rows.n_bytes += key_bytes.len() + row.len();
-        self.table.key_mut(key).state_version = state_version(&row);
+        self.table.key_mut(key).row_format = RowFormat::of(&row);
         let idx = rows.loaded.insert(LoadedRow { key: key_bytes, row });
         self.table.key_mut(key).row = Some(SlotId::of(idx));
     }

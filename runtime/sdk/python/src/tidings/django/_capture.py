@@ -21,7 +21,7 @@ from .. import _django, cancellation
 from .._call import Caller
 from .._postgres import with_django
 from .._postgres.outbox import to_rows
-from .._protocol import KEYED_TYPE_PREFIX, TIMER_TOPIC_PREFIX
+from .._protocol import KEYED_TOPIC_PREFIX, KEYED_TYPE_PREFIX
 from .._row import Row
 from .._step_testing import MemoryHost, StepProbe
 from .._wire import Cancellation, Delivery, NewEvent, Outcome, StoredState, TopicOffset
@@ -545,7 +545,7 @@ def _delivery_of(record: _Record, has_steps: bool) -> Delivery:
 
 
 def _keyed_copy_of(original: Delivery, service: Service[Any], key: str) -> Delivery:
-    topic, keyed_type = TIMER_TOPIC_PREFIX + service.name, KEYED_TYPE_PREFIX + original.type
+    topic, keyed_type = KEYED_TOPIC_PREFIX + service.name, KEYED_TYPE_PREFIX + original.type
     return replace(original, topic=topic, type=keyed_type, key=key)
 
 

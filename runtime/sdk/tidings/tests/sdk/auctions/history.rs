@@ -1,12 +1,13 @@
 //! A history has every accepted bid with the state that it left, and deadlines count from the stored time.
 
-use tidings::api::ProblemKind;
+use tidings::api::{MoveRequest, ProblemKind, ResetRequest};
 use tidings::history::Change;
 use tidings::query::ReadStateError;
 use tidings_admin::NodeInternals;
 use tokio::time::sleep;
 
 use super::*;
+use crate::cells::join_as_cells;
 
 fn numbered(changes: Vec<Change<Raised>>) -> Vec<(u64, u64)> {
     changes.into_iter().map(|change| (change.number, change.value.cents)).collect()
@@ -104,4 +105,31 @@ async fn the_status_names_a_reader_that_is_too_old_until_it_stops_reading() {
     assert_eq!(titles().await, ["web is too old to read the state of auctions"]);
     sleep(70.secs()).await;
     assert_eq!(titles().await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reset_after_a_move_judges_bids_by_their_first_stored_time() {
+    let one = auctions(BIDS).start().await;
+    let two = auctions(BIDS).start().await;
+    join_as_cells([&one, &two], "bids").await;
+    raise(two.publisher(), "b", [1]).await;
+    let before = two.state::<Auctions>("b").await.unwrap();
+    sleep(10.secs()).await;
+
+    let request = MoveRequest { to: 1, partitions: Some(vec![1]), ..MoveRequest::default() };
+    while !one
+        .admin()
+        .cells()
+        .move_partitions(request.clone(), None)
+        .await
+        .unwrap()
+        .moves
+        .is_empty()
+    {
+        sleep(1.secs()).await;
+    }
+    let reset = ResetRequest { emit_again: true, accept_gap: true, dry_run: false };
+    one.admin().seeks().reset_state(&group("auctions"), reset).await.unwrap();
+    sleep(5.secs()).await;
+    assert_eq!(one.state::<Auctions>("b").await, Some(before));
 }

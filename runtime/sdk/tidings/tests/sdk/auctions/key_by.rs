@@ -1,10 +1,10 @@
 //! A leaderboard counts each sale once under its bidder, and keeps no copy of an erased sale.
 
-use tidings::api::{EraseInfo, EraseRequest, ResetRequest};
+use std::time::{Duration, UNIX_EPOCH};
+
+use tidings::api::{EraseInfo, EraseRequest, MoveRequest, ResetRequest};
 use tidings_admin::NodeInternals;
 use tidings_admin::error::EraseError;
-use tidings_types::filter::EventFilter;
-use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tokio::time::sleep;
 
 use super::*;
@@ -66,10 +66,9 @@ async fn both_kinds_of_reset_rebuild_the_same_totals() {
     }
     assert_eq!(spent(node.publisher()).await, totals([("ann", 5), ("bob", 10)]));
     assert_eq!(node.dead_letters().await.len(), 0);
-    // The last reset has trimmed the timer topic, as retention might.
+    // The copies that the last reset has replaced are not missing.
     let plain = ResetRequest { emit_again: false, accept_gap: false, dry_run: false };
-    let error = node.admin().seeks().reset_state(&group("bidders"), plain).await.unwrap_err();
-    assert!(error.to_string().contains("may have lost copies"), "{error}");
+    node.admin().seeks().reset_state(&group("bidders"), plain).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -103,19 +102,135 @@ async fn erasing_a_sale_erases_its_copy() {
     assert_eq!(spent(node.publisher()).await, totals([("ann", 2)]));
 }
 
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "refunds", type = "lot.refunded.v1", key = lot)]
+struct Refunded {
+    lot: String,
+    bidder: String,
+}
+
+/// When each of a bidder's sales and refunds was stored.
+struct Times;
+
+impl Service for Times {
+    const NAME: &'static str = "times";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::sold.key_by(|sale: &Sold| sale.bidder.clone()))
+            .on(Self::refunded.key_by(|refund: &Refunded| Some(refund.bidder.clone())))
+    }
+}
+
+impl Stateful for Times {
+    type State = Vec<SystemTime>;
+}
+
+impl Times {
+    async fn sold(&mut self, times: &mut Vec<SystemTime>, _: Sold, cx: &mut Cx) -> Handled {
+        times.push(cx.stored_at().await?);
+        Ok(())
+    }
+
+    async fn refunded(&mut self, times: &mut Vec<SystemTime>, _: Refunded, cx: &mut Cx) -> Handled {
+        times.push(cx.stored_at().await?);
+        Ok(())
+    }
+}
+
 #[tokio::test(start_paused = true)]
-async fn a_cell_rejects_key_by_instead_of_splitting_a_total() {
-    let one = auctions(BIDS).start().await;
-    let two = auctions(BIDS).start().await;
-    join_as_cells([&one, &two], "bids").await;
-    let name = group("bidders");
-    let create = Command::CreateGroup {
-        topics: vec![name.timer_topic().unwrap()],
-        name,
-        start: GroupStart::by_default(true),
-        types: DeclaredTypes::Add(vec![EventFilter::of_type("tidings.keyed.lot.sold.v1")].into()),
-        credential: None,
-    };
-    let error = one.core().command(create).await.unwrap_err().to_string();
-    assert!(error.contains("key_by, which a cell cannot run"), "{error}");
+async fn a_copy_has_the_stored_time_of_its_original() {
+    let node = TestNode::start(|| Times).await;
+    node.admin().groups().pause(&group("times")).await.unwrap();
+    let before = UNIX_EPOCH + Duration::from_millis(node.handle().wall_ms());
+    node.publish(sold("vase", "ann", 1)).await;
+    sleep(10.mins()).await;
+    node.admin().groups().resume(&group("times")).await.unwrap();
+    sleep(5.secs()).await;
+    let times = node.state::<Times>("ann").await.unwrap();
+    assert!(times.len() == 1 && (before..before + 1.secs()).contains(&times[0]), "{times:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_erasure_names_all_topics_whose_copies_it_would_reach() {
+    let node = TestNode::start(|| Times).await;
+    let refused = erase(&node, "vase", None).await.err();
+    let topic = "refunds".to_owned();
+    assert_eq!(refused, Some(EraseError::OtherCopies { service: "times".to_owned(), topic }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_key_makes_a_dead_letter_and_holds_up_no_other_sale() {
+    let node = TestNode::start(|| Bidders).await;
+    node.publisher().publish_all(&[sold("vase", "", 1), sold("vase", "ann", 2)]).await.unwrap();
+    assert_eq!(spent(node.publisher()).await, totals([("ann", 2)]));
+    assert_eq!(node.dead_letters().await.len(), 1);
+}
+
+/// Sells a lot of each cell to a bidder of each cell. "a" and "c" belong to the first cell, "b" and "d" to the second.
+async fn sell_across_cells(node: &TestNode) {
+    let sales = [sold("c", "a", 1), sold("c", "b", 2), sold("d", "a", 4), sold("d", "b", 8)];
+    node.publisher().publish_all(&sales).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn cells_count_each_sale_once_through_resets_and_moves() {
+    let one = TestNode::start(|| Bidders).await;
+    let two = TestNode::start(|| Bidders).await;
+    join_as_cells([&one, &two], "sales").await;
+    sell_across_cells(&one).await;
+    sell_across_cells(&two).await;
+    assert_eq!(spent(one.publisher()).await, totals([("a", 10), ("b", 20)]));
+    reset(&two, false).await;
+    assert_eq!(spent(one.publisher()).await, totals([("a", 10), ("b", 20)]));
+
+    let again = ResetRequest { emit_again: true, accept_gap: true, dry_run: false };
+    let error = two.admin().seeks().reset_state(&group("bidders"), again).await.unwrap_err();
+    assert!(error.to_string().contains("uses key_by in a cell"), "{error}");
+
+    let request = MoveRequest { to: 1, partitions: Some(vec![1]), ..MoveRequest::default() };
+    while !one
+        .admin()
+        .cells()
+        .move_partitions(request.clone(), None)
+        .await
+        .unwrap()
+        .moves
+        .is_empty()
+    {
+        sleep(1.secs()).await;
+    }
+    sell_across_cells(&two).await;
+    assert_eq!(spent(two.publisher()).await, totals([("a", 15), ("b", 30)]));
+    reset(&one, false).await;
+    assert_eq!(spent(two.publisher()).await, totals([("a", 15), ("b", 30)]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn copies_wait_in_a_cell_that_gets_the_service_later() {
+    let one = TestNode::start(|| Bidders).await;
+    let two = TestNode::builder().start_cluster(1).await;
+    join_as_cells([&one, two.node(1)], "sales").await;
+    sell_across_cells(&one).await;
+    sleep(10.secs()).await;
+    assert_eq!(one.state::<Bidders>("a").await, Some(1));
+    let refused = erase(&one, "unsold", None).await.unwrap_err().to_string();
+    assert!(refused.contains("add --topic tidings.keyed.bidders"), "{refused}");
+
+    let credential = two.create_credential("board", &["bidders=sales"], &[]).await;
+    let _board =
+        two.start_instance(&credential, TestNode::builder().service(|| Bidders)).await.unwrap();
+    assert_eq!(spent(one.publisher()).await, totals([("a", 5), ("b", 10)]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn erasing_a_sale_erases_its_copy_in_another_cell() {
+    let one = TestNode::start(|| Bidders).await;
+    let two = TestNode::start(|| Bidders).await;
+    join_as_cells([&one, &two], "sales").await;
+    sell_across_cells(&one).await;
+    assert_eq!(spent(one.publisher()).await, totals([("a", 5), ("b", 10)]));
+    erase(&one, "c", None).await.unwrap();
+    reset(&one, false).await;
+    reset(&two, false).await;
+    assert_eq!(spent(one.publisher()).await, totals([("a", 4), ("b", 8)]));
 }

@@ -11,9 +11,10 @@ use tidings_types::duplicate::{Duplicate, DuplicateCheck};
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::{EventTiming, NewEvent};
+use tidings_types::filter::EventFilter;
 use tidings_types::id::{ProducerId, Sequence, TopicId, TypeHash};
 use tidings_types::layout::cell_command::{CellCommand, Note, Received, RecoveryReport};
-use tidings_types::layout::command::Command;
+use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::headers::{ReplyAddress, put_from_broker};
 use tidings_types::layout::records::RecordsBuilder;
@@ -377,4 +378,45 @@ fn a_duplicate_does_not_keep_a_partition_indirect() {
     back.cursors.get_mut(&PARTITION).unwrap().marks.insert(1, sent_through);
     run(&mut state, CellCommand::Receive(back)).unwrap();
     assert!(is_direct(&state));
+}
+
+fn declare_key_by(state: &mut StateMachine) -> Result<CommandReply, Refused> {
+    let name = GroupName::new("totals").unwrap();
+    let types = ["t.v1", "tidings.keyed.t.v1"].map(EventFilter::of_type);
+    let create = Command::CreateGroup {
+        topics: vec![TopicName::new(SHARED).unwrap(), name.timer_topic().unwrap()],
+        name,
+        start: GroupStart::Earliest,
+        types: DeclaredTypes::Add(types.into_iter().collect()),
+        credential: None,
+    };
+    command(state, create)
+}
+
+fn keyed_topic(state: &StateMachine) -> Option<TopicId> {
+    state.topic_id(&TopicName::new("tidings.keyed.totals").unwrap())
+}
+
+#[test]
+fn a_keyed_topic_waits_for_the_upgrade_and_is_shared_when_its_cluster_becomes_a_cell() {
+    let mut state = StateMachine::new();
+    declare_key_by(&mut state).unwrap();
+    assert_eq!(keyed_topic(&state), None);
+    command(&mut state, Command::RaiseVersion(ClusterVersion::SECOND)).unwrap();
+    let topic = keyed_topic(&state).unwrap();
+    assert!(!state.cells().is_shared(topic));
+    join(&mut state, CELL).unwrap();
+    assert!(state.cells().is_shared(topic));
+    assert!(state.cells().sent_floors().contains_key(&topic));
+}
+
+#[test]
+fn a_cell_does_not_count_the_events_of_a_removed_service_again() {
+    let mut state = running(1);
+    command(&mut state, Command::RaiseVersion(ClusterVersion::SECOND)).unwrap();
+    let Ok(CommandReply::Group(group, _)) = declare_key_by(&mut state) else { panic!("no group") };
+    assert!(state.cells().is_shared(keyed_topic(&state).unwrap()));
+    command(&mut state, Command::RemoveGroup { group }).unwrap();
+    let conflict = CellConflict::CountedBefore { service: GroupName::new("totals").unwrap() };
+    assert_eq!(declare_key_by(&mut state), Err(Refused::Cell(conflict.into())));
 }

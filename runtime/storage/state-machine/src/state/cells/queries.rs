@@ -63,6 +63,16 @@ impl<'a> CellQueries<'a> {
             .map(|(id, topic)| (id, &topic.name))
     }
 
+    /// Whether it exchanges keyed copies with the other cells.
+    pub fn shares_keyed_copies(self) -> bool {
+        self.shared_topics().any(|(_, name)| name.is_keyed_topic())
+    }
+
+    /// Whether this is a shared keyed topic whose service was removed, so that nobody will read its copies.
+    pub fn is_abandoned(self, topic: TopicId) -> bool {
+        self.state.added.abandoned_copies.contains(&topic)
+    }
+
     /// Those of these topics whose mirrors would exceed [`MIRROR_CURSORS_MAX`]. A topic that has had a mirror keeps its
     /// capacity, and the first topics get the rest.
     pub fn mirrors_without_capacity(
@@ -164,13 +174,6 @@ impl<'a> CellQueries<'a> {
             return Err(CellConflict::OtherCell { stored, given });
         }
         let Some(CellSettings { cell, topics }) = settings else { return Ok(()) };
-        if self.state.cell().is_none()
-            && self.state.version >= ClusterVersion::SECOND
-            && let Some(group) =
-                self.state.groups.values().find(|group| group.filters.has_keyed_copies())
-        {
-            return Err(CellConflict::KeyedCopies { service: group.name.clone() });
-        }
         let has_all_keys = match self.ownership() {
             // The events from the time of a recovery are not direct, so no group would get them.
             Some(_) if self.state.link.restore_epochs.has_restore() => false,

@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 use tidings_types::codec;
 use tidings_types::erasure::{Erasure, KeyDigest};
 use tidings_types::id::TopicId;
+use tidings_types::layout::keyed_copy::original_key;
+use tidings_types::layout::records::Event;
 use tidings_types::name::TopicName;
 
 /// The capacity in the replicated state: about 200,000 keys.
@@ -38,10 +40,16 @@ pub(crate) struct Reach {
 impl ErasedKeys {
     /// Whether an event for this topic was erased, if its source has stored it at this wall time in milliseconds.
     pub fn covers(&self, topic: &str, key: &[u8], stored_ms: u64) -> bool {
-        if self.is_empty() {
-            return false;
-        }
-        let key = KeyDigest::of(key);
+        !self.is_empty() && self.covers_digest(topic, KeyDigest::of(key), stored_ms)
+    }
+
+    /// As [`Self::covers`], and also for a keyed copy whose original was erased.
+    pub fn covers_event(&self, topic: &str, event: &Event, stored_ms: u64) -> bool {
+        self.covers(topic, event.key(), stored_ms)
+            || original_key(event).is_some_and(|key| self.covers_digest(topic, key, stored_ms))
+    }
+
+    fn covers_digest(&self, topic: &str, key: KeyDigest, stored_ms: u64) -> bool {
         let of_key = self.keys.range((key, 0)..=(key, u32::MAX));
         of_key.filter_map(|&(_, idx)| self.reaches.get(idx as usize)).any(|reach| {
             stored_ms <= reach.wall_ms

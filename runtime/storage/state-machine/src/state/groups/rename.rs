@@ -133,7 +133,7 @@ fn renamed_topics(
     new: &GroupName,
 ) -> Result<Vec<(TopicId, TopicName)>, RenameRefused> {
     let mut renamed = Vec::new();
-    for topic_of in [GroupName::timer_topic, GroupName::tick_topic] {
+    for topic_of in [GroupName::timer_topic, GroupName::tick_topic, GroupName::keyed_topic] {
         let Some(topic) = topic_of(old).ok().and_then(|name| state.topics.id(&name)) else {
             continue;
         };

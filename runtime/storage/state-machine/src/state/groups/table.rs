@@ -845,6 +845,12 @@ impl Group {
         self.state.and_then(|_| topics.id(&self.name.timer_topic().ok()?))
     }
 
+    /// The topic with its keyed copies, if it reads one.
+    pub(crate) fn keyed_topic(&self, topics: &Topics) -> Option<TopicId> {
+        let topic = topics.id(&self.name.keyed_topic().ok()?)?;
+        self.subscriptions.contains_key(&topic).then_some(topic)
+    }
+
     /// The partitions of its cell, if it reads a shared topic or has a schedule. The sender does not count.
     pub(crate) fn ownership<'a>(&self, topics: &'a Topics) -> Option<&'a Arc<Ownership>> {
         let ownership = topics.ownership.as_ref().filter(|_| self.name.as_str() != SENDER_GROUP)?;

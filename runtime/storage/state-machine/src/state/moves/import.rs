@@ -380,7 +380,8 @@ fn adopt_marks(
 fn note_own_events(state: &mut StateMachine, group: GroupId, records: &Records) {
     let found = state.groups.get(&group).filter(|it| it.state.is_some() && !it.handles_own_events);
     let Some(found) = found.filter(|_| state.cells().is_shared(records.topic)) else { return };
-    let topic = state.topic_name(records.topic).map_or("", |name| name.shown());
+    let name = state.topic_name(records.topic).filter(|name| !name.is_keyed_topic());
+    let Some(topic) = name.map(|name| name.shown()) else { return };
     let is_own = |event: Event| {
         event.header(SOURCE) == Some(found.name.as_str())
             && found.filters.matches(topic, event.kind())

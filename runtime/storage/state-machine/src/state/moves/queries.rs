@@ -178,8 +178,18 @@ impl<'a> MoveQueries<'a> {
     /// Checks that the services of this cell would treat the events of a move as they do in the cell of those.
     ///
     /// # Errors
-    /// If a service has never handled one of its event types here, or is paused only there.
+    /// If a service has never handled one of its event types here, or is paused only there. Also if keyed copies would
+    /// move that have no topic here.
     pub fn check_handlers(self, load: &MoveLoad) -> Result<(), MoveRefused> {
+        for (name, load) in &load.topics {
+            if let Some(service) = name.owning_group()
+                && load.n_events > 0
+                && self.state.topic_id(name).is_none()
+            {
+                let cell = self.state.cells().cell_number();
+                return Err(MoveRefused::LacksSubscription { cell, service, topic: name.clone() });
+            }
+        }
         for (name, load) in &load.services {
             let group = self.state.group_ids.get(name).and_then(|id| self.state.groups.get(id));
             if load.is_paused && group.is_some_and(|it| !it.is_paused) {

@@ -1,6 +1,6 @@
 //! Queries about what a seek would replay.
 
-use tidings_types::id::GroupId;
+use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::ReplayEmits;
 use tidings_types::offset::{Offset, TopicOffset};
 use tidings_types::timer::TIMER_TYPE;
@@ -109,6 +109,19 @@ impl ReplayQueries<'_> {
         };
         lost_from(from.topic, from.offset)
             .or_else(|| lost_from(found.timer_topic(&self.state.topics)?, Offset::ZERO))
+    }
+
+    /// Whether the cells share a group's keyed copies. A reset in one cell cannot replace those that other cells have.
+    pub fn shares_copies(self, group: GroupId) -> bool {
+        let found = self.state.groups.get(&group);
+        let topic = found.and_then(|found| found.keyed_topic(&self.state.topics));
+        topic.is_some_and(|topic| self.state.cells().is_shared(topic))
+    }
+
+    /// The number of copies that retention has removed from a keyed topic, and that a silent reset therefore lacks.
+    pub fn n_lost_copies(self, topic: TopicId) -> u64 {
+        let replaced = self.state.added.replaced_copies.get(&topic).copied().unwrap_or_default();
+        self.state.topics.get(topic).map_or(0, |found| found.start.since(replaced))
     }
 
     /// The replays that have let events emit again since this wall time, against the operator's choice.

@@ -10,8 +10,9 @@ use bytes::Bytes;
 use tidings_types::credential::{Credential, Expiry};
 use tidings_types::data_kind::DataKind;
 use tidings_types::effect::{Effect, Refused};
+use tidings_types::erasure::erased_by;
 use tidings_types::id::GroupId;
-use tidings_types::layout::complete_ask::KeysRow;
+use tidings_types::layout::complete_ask::{HashedKey, KeysRow};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::journal::{EndedJournalRef, JournalKey};
 use tidings_types::layout::key_transactions::RowWrite;
@@ -161,8 +162,10 @@ impl StateMachine {
             Table::DeadLetters(group) => {
                 let row = DeadLetterRow::parse(&value).map_err(|_| Refused::Malformed)?;
                 let event = only_event(row.records.clone()).ok_or(Refused::Malformed)?;
-                let is_erased =
-                    missed.erasures_of(row.topic, event.key()).any(|it| row.added_at <= it.through);
+                let keys = erased_by(&event).map(|hash| HashedKey { topic: row.topic, hash });
+                let is_erased = keys.flat_map(|key| missed.erasures_of_hash(key)).any(|erasure| {
+                    row.added_at <= erasure.through && erasure.scope.contains(row.topic, &event)
+                });
                 if is_erased {
                     let rows = [(row.key(), row.n_bytes())];
                     dead_letters::discard(self, group, read_at, &rows, effects)?;

@@ -99,28 +99,32 @@ impl<'a> Trimming<'a> {
     }
 }
 
-/// Keeps a group's fired timers for as long as the events that may have set them. Otherwise a reset would fire them
-/// again. Settings on the timer topic override this. `topics` is sorted by id.
-fn keep_fired_timers(topics: &mut [Trimming<'_>], group: &Group, timer_topic: TopicId) {
+/// Keeps a group's fired timers or keyed copies for as long as the `inputs` that may have caused them, because a reset
+/// replays them. Settings on their `own` topic override this. `topics` is sorted by id.
+fn keep_with_inputs(
+    topics: &mut [Trimming<'_>],
+    own: TopicId,
+    inputs: impl Iterator<Item = TopicId>,
+) {
     let index_of = |id: TopicId| topics.binary_search_by_key(&id, |trimming| trimming.id).ok();
     let mut oldest_ms = u64::MAX;
     let mut has_own_limits = false;
-    for &id in group.subscriptions.keys().filter(|&&id| id != timer_topic) {
+    for id in inputs.filter(|&id| id != own) {
         let Some(input) = index_of(id).and_then(|idx| topics.get(idx)) else { continue };
         if let Some(span) = input.topic.spans.list().get(input.n_expired) {
             oldest_ms = oldest_ms.min(span.oldest_ms);
             has_own_limits |= !input.own.quotas_bytes();
         }
     }
-    let Some(timers) = index_of(timer_topic).and_then(|idx| topics.get_mut(idx)) else { return };
-    if !timers.own.quotas_bytes() {
+    let Some(kept) = index_of(own).and_then(|idx| topics.get_mut(idx)) else { return };
+    if !kept.own.quotas_bytes() {
         return;
     }
-    let n_unneeded = timers.topic.spans.list().partition_point(|span| span.newest_ms < oldest_ms);
-    timers.n_expired = timers.n_expired.min(n_unneeded);
+    let n_unneeded = kept.topic.spans.list().partition_point(|span| span.newest_ms < oldest_ms);
+    kept.n_expired = kept.n_expired.min(n_unneeded);
     if has_own_limits {
         // Like their input, they are exempt from the shared size limit.
-        timers.n_settled = timers.n_settled.min(n_unneeded);
+        kept.n_settled = kept.n_settled.min(n_unneeded);
     }
 }
 
@@ -270,7 +274,11 @@ impl RetentionQueries<'_> {
             if let Some(timer_topic) = group.timer_topic(&self.state.topics)
                 && !group.asks()
             {
-                keep_fired_timers(&mut topics, group, timer_topic);
+                let inputs = group.subscriptions.keys().copied().filter(|&id| id != timer_topic);
+                if let Some(keyed_topic) = group.keyed_topic(&self.state.topics) {
+                    keep_with_inputs(&mut topics, keyed_topic, inputs.clone());
+                }
+                keep_with_inputs(&mut topics, timer_topic, inputs);
             }
         }
         if retention.bytes != 0 {
