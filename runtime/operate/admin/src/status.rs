@@ -29,7 +29,7 @@ use crate::admin::history::{SAMPLE_INTERVAL, Sample};
 use crate::bridges::{bridge_check, merge_bridges};
 use crate::cell_facts::CellFacts;
 use crate::metrics::Metrics;
-use crate::problems::cell::{divided_states, of_cell, unlisted_topics};
+use crate::problems::cell::{divided_states, of_cell, unlisted_topics, waiting_copies};
 use crate::problems::credentials::expiring_credentials;
 use crate::problems::cycle::event_cycle;
 use crate::problems::failed_events::{
@@ -261,6 +261,7 @@ impl Health<'_> {
                 problems.extend(unlisted_topics(&facts.settings, leader, of_leader));
             }
             problems.extend(self.node.read_state(divided_states).await?);
+            problems.extend(self.node.read_state(waiting_copies).await?);
         }
         problems.extend(self.admin.erasures().check_wipes().await?);
         sort(&mut problems);

@@ -10,7 +10,9 @@ use tidings_api::{
 use tidings_config::quantity::show_duration;
 use tidings_state_machine::StateMachine;
 use tidings_types::cell::{CellSettings, INGRESS_PREFIX};
+use tidings_types::id::TopicId;
 use tidings_types::layout::cell_command::RecoveryReport;
+use tidings_types::name::TopicName;
 use tidings_types::seam::millis;
 
 use crate::cell_facts::{CellFacts, is_ingress, link_bridge};
@@ -161,6 +163,30 @@ pub(crate) fn unlisted_topics(
     };
     let listable = settings.topics.iter().filter(|topic| !topic.is_keyed_topic());
     listable.filter(|topic| !is_read(topic.as_str())).map(describe).collect()
+}
+
+/// Keyed copies from other cells that no service reads here.
+pub(crate) fn waiting_copies(state: &StateMachine) -> Vec<ProblemInfo> {
+    let describe = |(id, topic): (TopicId, &TopicName)| {
+        let service = topic.owning_group()?;
+        let n_copies = state.topic(id)?.n_events;
+        let mut read = state.group(&service).into_iter().flat_map(|group| group.subscriptions);
+        if n_copies == 0 || state.cells().is_abandoned(id) || read.any(|read| read.topic == id) {
+            return None;
+        }
+        Some(ProblemInfo {
+            detail: "It runs with key_by in another cell, which has sent them for this cell's keys. Deploy that version \
+                     here before retention deletes them."
+                .to_owned(),
+            command: format!("tidings topic show {topic}"),
+            ..problem(
+                Severity::Warning,
+                ProblemKind::NotRunning,
+                format!("Events for {service} wait in this cell"),
+            )
+        })
+    };
+    state.cells().shared_topics().filter_map(describe).collect()
 }
 
 /// Stateful groups that read an ordinary topic, although the cells divide their keys.

@@ -213,6 +213,8 @@ async fn copies_wait_in_a_cell_that_gets_the_service_later() {
     sell_across_cells(&one).await;
     sleep(10.secs()).await;
     assert_eq!(one.state::<Bidders>("a").await, Some(1));
+    let problems = two.node(1).admin().health().overview().await.unwrap().problems;
+    assert!(problems.iter().any(|problem| problem.title == "Events for bidders wait in this cell"));
     let refused = erase(&one, "unsold", None).await.unwrap_err().to_string();
     assert!(refused.contains("add --topic tidings.keyed.bidders"), "{refused}");
 
