@@ -194,7 +194,9 @@ suite("the stored time", () => {
     const scripted = await ScriptedNode.listen(t);
     const times: number[] = [];
     scripted.start(
-      service("counter").on(Add.withoutReply(), async (_, cx) => times.push(+(await cx.storedAt()))),
+      service("counter").on(Add.withoutReply(), async (_, cx) =>
+        times.push(+(await cx.storedAt())),
+      ),
     );
     scripted.grant({ ...add("a", 1), stored_ms: 9 });
     assert.deepEqual(await scripted.settled(), ["ack"]);
