@@ -16,7 +16,7 @@ fn cells_keep_all_invariants_with_losses_moves_and_restores() {
 #[ignore = "takes seconds"]
 fn fixed_seeds_exercise_every_feature() {
     let mut stats = CellStats::default();
-    for seed in [0, 1, 18, 34, 86, 92, 162, 319, 377, 442, 516, 556] {
+    for seed in [0, 1, 18, 34, 86, 92, 162, 319, 377, 442, 516, 556, 730] {
         let summary = sweep(seed..seed + 1, 1);
         assert_eq!(summary.failure, None);
         stats += summary.stats;
