@@ -528,8 +528,9 @@ fn check_reset(
         return Err(SeekError::Asks { group });
     }
     let lacks_timers = state.replays().lacks_moved_timers(id);
-    let shares_copies = state.replays().shares_copies(id);
-    if shares_copies && (emits == ReplayEmits::Again || silent_replay.is_err() || lacks_timers) {
+    let can_be_silent =
+        silent_replay.is_ok() && !lacks_timers && !state.replays().may_copy_twice(id);
+    if state.replays().shares_copies(id) && (emits == ReplayEmits::Again || !can_be_silent) {
         return Err(SeekError::SharesCopies { group });
     }
     if state.groups().handles_own_events(id) {

@@ -1,10 +1,11 @@
 //! A leaderboard counts each sale once under its bidder, and keeps no copy of an erased sale.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use tidings::api::{EraseInfo, EraseRequest, MoveRequest, ResetRequest};
-use tidings_admin::NodeInternals;
 use tidings_admin::error::EraseError;
+use tidings_admin::{DeadLetterSelection, NodeInternals};
 use tokio::time::sleep;
 
 use super::*;
@@ -235,4 +236,58 @@ async fn erasing_a_sale_erases_its_copy_in_another_cell() {
     reset(&one, false).await;
     reset(&two, false).await;
     assert_eq!(spent(one.publisher()).await, totals([("a", 4), ("b", 8)]));
+}
+
+static IS_FIXED: AtomicBool = AtomicBool::new(false);
+
+/// Its key function gives an empty key until it is fixed.
+struct Mended;
+
+impl Service for Mended {
+    const NAME: &'static str = "bidders";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        let key = |_: &Sold| Some(if IS_FIXED.load(Ordering::Relaxed) { "a" } else { "" });
+        plan.on(Self::sold.key_by(key))
+    }
+}
+
+impl Stateful for Mended {
+    type State = u64;
+}
+
+impl Mended {
+    async fn sold(&mut self, spent: &mut u64, sale: Sold, _: &mut Cx) -> Handled {
+        *spent += sale.cents;
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reset_is_rejected_if_it_would_copy_a_moved_and_redriven_sale_again() {
+    let one = TestNode::start(|| Mended).await;
+    let two = TestNode::start(|| Mended).await;
+    join_as_cells([&one, &two], "sales").await;
+    two.publish(sold("d", "a", 1)).await;
+    assert_eq!(spent(one.publisher()).await, []);
+    let request = MoveRequest { to: 1, partitions: Some(vec![1]), ..MoveRequest::default() };
+    while !one
+        .admin()
+        .cells()
+        .move_partitions(request.clone(), None)
+        .await
+        .unwrap()
+        .moves
+        .is_empty()
+    {
+        sleep(1.secs()).await;
+    }
+    IS_FIXED.store(true, Ordering::Relaxed);
+    one.admin().dead_letters().redrive(&group("bidders"), DeadLetterSelection::All).await.unwrap();
+    assert_eq!(spent(one.publisher()).await, totals([("a", 1)]));
+
+    let plain = ResetRequest { emit_again: false, accept_gap: true, dry_run: false };
+    let outcome = one.admin().seeks().reset_state(&group("bidders"), plain).await;
+    assert_eq!(spent(one.publisher()).await, totals([("a", 1)]));
+    assert!(outcome.unwrap_err().to_string().contains("uses key_by in a cell"));
 }

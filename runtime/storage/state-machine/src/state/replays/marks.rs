@@ -161,6 +161,10 @@ impl ReplayMarks {
         self.repeats_until = if settled.end() < end { end } else { replay_end };
     }
 
+    pub(crate) const fn in_doubt_until(&self) -> Offset {
+        self.in_doubt_until
+    }
+
     pub(crate) const fn silent_until(&self) -> Offset {
         self.silent_until
     }

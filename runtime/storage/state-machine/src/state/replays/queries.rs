@@ -118,6 +118,17 @@ impl ReplayQueries<'_> {
         topic.is_some_and(|topic| self.state.cells().is_shared(topic))
     }
 
+    /// Whether even a silent reset may copy an event again, as after the redrive of a dead letter that has moved here.
+    pub fn may_copy_twice(self, group: GroupId) -> bool {
+        let Some(found) = self.state.groups.get(&group) else { return false };
+        found.subscriptions.iter().any(|(&topic, subscription)| {
+            self.state.topics.get(topic).is_some_and(|topic| {
+                topic.start < subscription.marks.in_doubt_until()
+                    && found.filters.has_keyed_copies_of(topic.name.shown())
+            })
+        })
+    }
+
     /// The number of copies that retention has removed from a keyed topic, and that a silent reset therefore lacks.
     pub fn n_lost_copies(self, topic: TopicId) -> u64 {
         let replaced = self.state.added.replaced_copies.get(&topic).copied().unwrap_or_default();
