@@ -72,6 +72,7 @@ impl Eraser {
         if !self.request.dry_run {
             let reached = if self.do_owners_share_copies(&owners).await {
                 self.flush(&cells, &mut progress).await;
+                // An owner answers only after it has stored the flushed copies.
                 self.find_owners((0..cell.n_partitions).collect(), &mut progress).await;
                 cells.iter().copied().filter(|cell| !progress.failed_cells.contains(cell)).collect()
             } else {

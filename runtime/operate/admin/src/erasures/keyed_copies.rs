@@ -20,25 +20,25 @@ pub(super) fn topics_for(
     let mut reached = BTreeSet::new();
     for topic in state.topics().all().filter(|topic| topic.name.is_keyed_topic()) {
         let Some(service) = topic.name.owning_group() else { continue };
-        let group = state
-            .group(&service)
-            .filter(|group| read_topics(group, state).any(|id| id == topic.id));
-        let is_reached = match group {
-            _ if selected.contains(&topic.id) || state.cells().is_abandoned(topic.id) => true,
-            Some(group) => has_copies(&group, selected, state)?,
-            None if topic.n_events == 0 => false,
-            // They have come from another cell, and wait for the service.
-            None => {
-                let topic = topic.name.to_string();
-                return Err(EraseError::OtherCopies { service: service.to_string(), topic });
+        if selected.contains(&topic.id) || state.cells().is_abandoned(topic.id) {
+            reached.insert(topic.id);
+        } else if let Some(group) = state.group(&service)
+            && read_topics(&group, state).any(|id| id == topic.id)
+        {
+            if copies_selected_topics(&group, selected, state)? {
+                reached.insert(topic.id);
             }
-        };
-        reached.extend(is_reached.then_some(topic.id));
+        } else if topic.n_events > 0 {
+            // These copies came from another cell, and are waiting for the service.
+            let topic = topic.name.to_string();
+            return Err(EraseError::OtherCopies { service: service.to_string(), topic });
+        }
     }
     Ok(reached)
 }
 
-fn has_copies(
+/// Whether a group may hold copies from the `selected` topics. Fails if they cannot be erased on their own.
+fn copies_selected_topics(
     group: &GroupView,
     selected: &BTreeSet<TopicId>,
     state: &StateMachine,
@@ -60,13 +60,17 @@ fn has_copies(
             left_out = Some(name.to_string());
         }
     }
-    let service = group.name.to_string();
-    match left_out {
-        _ if !has_copies => Ok(false),
-        _ if !is_service_selected => Err(EraseError::KeyedCopies { service }),
-        Some(topic) => Err(EraseError::OtherCopies { service, topic }),
-        None => Ok(true),
+    if !has_copies {
+        return Ok(false);
     }
+    let service = group.name.to_string();
+    if !is_service_selected {
+        return Err(EraseError::KeyedCopies { service });
+    }
+    if let Some(topic) = left_out {
+        return Err(EraseError::OtherCopies { service, topic });
+    }
+    Ok(true)
 }
 
 /// The topics that a group reads or has read.
